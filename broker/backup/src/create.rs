@@ -23,12 +23,12 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::Catalog;
-use crate::check::{Check, Listing, check_group};
-use crate::holds::Holds;
+use crate::log_holds::Holds;
 use crate::manifest::{Backup, Copy, Cut, Piece, SkippedPartition, proof_of};
 use crate::names::{self, Name, RUNNING};
-use crate::running::Announcement;
+use crate::running_marker::Announcement;
 use crate::store::failure::is_link_failure;
+use crate::verify_earlier_pieces::{Check, Listing, check_group};
 use crate::writer::{PART_BYTES_MIN, Writer, part_bytes};
 use crate::{ArchiveError, Nodes, Refusal, Sealer, Store, group_name};
 

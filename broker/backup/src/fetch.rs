@@ -190,7 +190,8 @@ mod tests {
         let etag = store.head(&Path::from("groups/1/a.fls")).await.unwrap().e_tag.unwrap();
         let etags = BTreeMap::from([(only.object.clone(), etag)]);
         let backup = Backup { etags, ..backup(&store, 10, vec![only]).await };
-        let passes = async |check| crate::check::check_group(&store, &backup, 1, check).await.is_ok();
+        let passes =
+            async |check| crate::verify_earlier_pieces::check_group(&store, &backup, 1, check).await.is_ok();
         assert!(!passes(Check::Content).await);
         assert!(passes(Check::Metadata).await, "the piece isn't read");
         verify(&store, &backup).await.unwrap_err();

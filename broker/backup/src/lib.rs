@@ -13,7 +13,7 @@
 //!
 //! Groups are copied at different times, so a reader's checkpoint in one group can be newer than the group with its results.
 //! A backup therefore notes the hub's time after it has copied all groups, and copies their new entries in a second round. A
-//! restore applies these entries up to that time. The nodes keep these entries meanwhile (`holds`), and the backup fails if
+//! restore applies these entries up to that time. The nodes keep these entries meanwhile (`log_holds`), and the backup fails if
 //! some are deleted nevertheless.
 //!
 //! Invariants:
@@ -28,13 +28,12 @@
 #![deny(missing_docs)]
 
 mod catalog;
-mod check;
 mod compat;
 mod create;
 mod encryption;
 mod fetch;
 mod group_name;
-mod holds;
+mod log_holds;
 mod manifest;
 #[cfg(test)]
 mod model_tests;
@@ -43,26 +42,27 @@ mod names;
 mod partial_tests;
 mod prune;
 mod restore_source;
-mod running;
+mod restore_surveys;
+mod running_marker;
 mod schedule;
 pub mod store;
-mod surveys;
 mod throttle;
+mod verify_earlier_pieces;
 mod writer;
 
 pub use catalog::{Catalog, Choice, Unreadable, list};
-pub use check::Check;
 pub use create::{CreateOptions, Made, create, create_with};
 pub use fetch::{fetch, verify};
 pub use group_name::group_name;
-pub use holds::HOLD_ID_PREFIX;
+pub use log_holds::HOLD_ID_PREFIX;
 pub use manifest::{Backup, Copy, Piece, SkippedPartition};
 pub use prune::{Pruned, prune, prune_with};
 pub use restore_source::{RestoreOptions, RestoreSource};
+pub use restore_surveys::SurveyFolder;
 pub use schedule::Schedule;
 pub use store::{open_backups, open_existing_backups};
-pub use surveys::SurveyFolder;
 pub use throttle::Throttle;
+pub use verify_earlier_pieces::Check;
 
 use std::sync::Arc;
 

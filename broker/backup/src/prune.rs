@@ -14,11 +14,11 @@ use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStoreExt};
 
 use crate::catalog::Catalog;
-use crate::check::{Check, check_group};
 use crate::manifest::Backup;
 use crate::names::{self, BACKUPS, GROUPS, Name, RUNNING};
 use crate::store::failure::{is_locked, is_refused};
-use crate::{ArchiveError, Store, running};
+use crate::verify_earlier_pieces::{Check, check_group};
+use crate::{ArchiveError, Store, running_marker};
 
 /// A file that no manifest names is a leftover once it is this old. Until then its backup may still be running.
 const LEFTOVER_MS: u64 = 24 * 60 * 60 * 1000;
@@ -167,7 +167,7 @@ impl Needed {
         for file in names::files(store, RUNNING).await?.iter().filter(|file| !is_old(file)) {
             let Some(Name::Json(made_ms)) = Name::of(&file.location) else { continue };
             needed.running.insert(made_ms);
-            match running::inherited(store, &file.location).await? {
+            match running_marker::inherited(store, &file.location).await? {
                 Some(pieces) => needed.pieces.extend(pieces),
                 None => needed.unknown_ms = Some(made_ms),
             }

@@ -1,20 +1,20 @@
 //! Opens the places that hold backups, or the files that devices upload: a directory, an S3 bucket or an Azure container.
 
+mod availability;
 mod backup_directory;
 mod cloud;
-mod connector;
 mod credentials;
 mod directory;
 mod failed_requests;
 pub(crate) mod failure;
+mod http_client;
 mod key_files;
 mod long_names;
-mod monitored;
 mod paging;
 mod retrying;
+mod store_check;
 #[cfg(test)]
 mod tests;
-mod trial;
 mod upload_records;
 
 use std::io;
@@ -23,13 +23,13 @@ use std::sync::Arc;
 
 use fleetline_config::ObjectPlace;
 
+pub use self::availability::{MonitoredStore, StoreFailure};
 use self::cloud::open_cloud_with;
 pub use self::cloud::{CloudStore, open_bucket, open_cloud, open_container};
 use self::directory::DirectoryStore;
 pub use self::failure::METADATA_SERVICE;
-pub use self::monitored::{MonitoredStore, StoreFailure};
 use self::retrying::RetryLimits;
-pub use self::trial::{TrialStep, try_store};
+pub use self::store_check::{TrialStep, try_store};
 use crate::{ArchiveError, Store};
 
 /// Opens a backup location for writing. A missing directory is created.

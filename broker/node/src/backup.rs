@@ -5,11 +5,11 @@
 pub(crate) mod after_restore;
 mod empty_partition;
 pub(crate) mod export;
-mod holds;
 pub(crate) mod last_backup;
-mod layout;
+mod log_holds;
 mod older_settings;
-pub(crate) mod parts;
 mod point_in_time;
 pub(crate) mod restore;
-pub(crate) mod resume;
+mod restore_layout;
+pub(crate) mod restore_parts;
+pub(crate) mod resume_outbound;

@@ -5,7 +5,7 @@
 //! gateway, which is the node that holds the device's connection (see `notifications`).
 
 mod batch_queue;
-mod commands;
+mod cloud_to_device;
 mod expiry;
 mod leader_search;
 pub(crate) mod login_limit;
@@ -13,7 +13,6 @@ mod missed_wakes;
 mod notifications;
 mod peer_status;
 mod requests;
-mod runs;
 mod searches;
 mod session_batches;
 mod shared_barrier;
@@ -23,6 +22,7 @@ mod test_hub;
 #[cfg(test)]
 mod tests;
 mod wire_format;
+mod workflow_runs;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

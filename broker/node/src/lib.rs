@@ -59,10 +59,10 @@ mod wiring;
 const _: () =
     assert!(cfg!(debug_assertions) || !fleetline_types::zoo::ENABLED, "release builds have no planted bugs");
 
-pub use backup::parts::{PartNumber, RestorePart};
 pub use backup::restore::{
     RestoreReport, RestoreRequest, restore, restore_as_requested, restore_hub, restore_with_report,
 };
+pub use backup::restore_parts::{PartNumber, RestorePart};
 pub use compat::open_backups;
 pub use error::NodeError;
 pub use fleetline_backup::RestoreOptions;

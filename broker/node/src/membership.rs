@@ -14,6 +14,6 @@ pub(crate) mod reachability;
 pub(crate) mod removed_node;
 pub(crate) mod restart_lock;
 pub(crate) mod seeds;
-mod staggered;
+mod staggered_attempts;
 #[cfg(test)]
 mod tests;

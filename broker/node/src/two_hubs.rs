@@ -5,7 +5,7 @@
 //!
 //! - `evidence` remembers those handshakes for a few seconds, and `listeners` finds out who answers at an address.
 //! - `verdict` decides whether this node refuses clients, and which health issues it has. `first_use` helps it.
-//! - `gate` refuses the clients.
+//! - `refuse_clients` refuses the clients.
 //!
 //! Invariants:
 //! 1. Only a hub on probation (`storage/probation.rs`) refuses clients. The original hub keeps serving.
@@ -14,8 +14,8 @@
 
 pub(crate) mod evidence;
 mod first_use;
-pub(crate) mod gate;
 mod listeners;
+pub(crate) mod refuse_clients;
 mod verdict;
 
 use std::sync::Arc;
@@ -29,8 +29,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::evidence::{Evidence, Sighting};
-use self::gate::Gate;
 use self::listeners::Inspector;
+use self::refuse_clients::Gate;
 use self::verdict::Situation;
 use crate::control_group::Control;
 use crate::error::NodeError;

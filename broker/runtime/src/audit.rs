@@ -1,7 +1,7 @@
 //! Replicates the audit log, so that it survives the loss of a node.
 //!
 //! A node writes its lines to local files (`fleetline_access::audit`). [`AuditReplication`] copies the files of authorized
-//! requests into documents (`store`, `shipper`). A query asks each node for its own lines, and [`search_copies`] adds the lines
+//! requests into documents (`store`, `replicate_files`). A query asks each node for its own lines, and [`search_copies`] adds the lines
 //! of the logs that no node has answered for.
 //!
 //! Invariants:
@@ -9,9 +9,9 @@
 //! 2. Without new lines, no request is sent to a partition.
 //! 3. A copy has no more bytes than its files, and the number of copies is limited.
 
+mod replicate_files;
 #[cfg(test)]
 mod samples;
-mod shipper;
 mod store;
 
 use std::collections::HashSet;
@@ -77,7 +77,7 @@ impl Service for AuditReplication {
             }
         }
         let feeds = self.cluster.devices().audit().feeds();
-        join_all(feeds.iter().map(|feed| shipper::run(&*self.cluster, feed))).await;
+        join_all(feeds.iter().map(|feed| replicate_files::run(&*self.cluster, feed))).await;
     }
 }
 

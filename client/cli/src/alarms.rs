@@ -1,14 +1,14 @@
 //! `fleetline alarm …`: lists, raises, acknowledges and clears the alarms of devices.
 //!
-//! Not here: acknowledging many alarms (`bulk`), muting (`mutes`), the status of rules (`rules`), and trying a rule (`trial`).
+//! Not here: acknowledging many alarms (`bulk_ack`), muting (`mutes`), the status of rules (`rules`), and trying a rule (`rule_test`).
 //! Rules are stored as the hub setting `alarm-rules`.
 
-mod bulk;
+mod bulk_ack;
 mod mutes;
+mod rule_test;
 mod rules;
 #[cfg(test)]
 mod tests;
-mod trial;
 
 use clap::{ArgGroup, Args, Subcommand};
 use fleetline_client::TimestampMs;
@@ -106,7 +106,7 @@ partition doesn't answer, the counts are too low, and the exit code is 1.")]
 
 The test uses today's tags and twins, and knows only the devices that have sent in its period. If it can't read all
 messages, its exit code is 1. To save a rule, add it to the hub setting alarm-rules.")]
-    Test(Box<trial::TestArgs>),
+    Test(Box<rule_test::TestArgs>),
 }
 
 #[derive(Args, Debug)]
@@ -177,7 +177,7 @@ struct AckArgs {
     /// The alarm's ID.
     id: Option<String>,
     #[command(flatten)]
-    filter: bulk::FilterArgs,
+    filter: bulk_ack::FilterArgs,
     /// A note of at most 1 KiB, which is stored with each alarm.
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
@@ -221,7 +221,7 @@ async fn execute(rest: &Rest, command: AlarmCommand, out: &mut impl FnMut(String
     let hub = rest.client();
     let (result, is_json) = match command {
         AlarmCommand::List(args) => return list(rest, &args, out).await,
-        AlarmCommand::Test(args) => return trial::run(rest, &args, out).await,
+        AlarmCommand::Test(args) => return rule_test::run(rest, &args, out).await,
         AlarmCommand::Rules { json } => return rules::list(rest, json, out).await,
         AlarmCommand::Mute(args) => return mutes::create(rest, &args, out).await,
         AlarmCommand::Unmute { id } => return mutes::end(rest, &id, out).await,
@@ -234,7 +234,7 @@ async fn execute(rest: &Rest, command: AlarmCommand, out: &mut impl FnMut(String
         }
         AlarmCommand::Ack(AckArgs { id, filter, note, json }) => match id {
             Some(id) => (hub.acknowledge_alarm(&id, note.as_deref()).await, json),
-            None => return bulk::acknowledge(rest, &filter, note.as_deref(), json, out).await,
+            None => return bulk_ack::acknowledge(rest, &filter, note.as_deref(), json, out).await,
         },
         AlarmCommand::Clear(args) => (hub.clear_alarm(&args.id, args.note.as_deref()).await, args.json),
     };

@@ -8,7 +8,7 @@ use fleetline_types::Feature;
 use crate::admin::Admin;
 use crate::cluster::{Target, wrong_reply};
 use crate::error::ClientError;
-use crate::route::Repeat;
+use crate::request_retry::Repeat;
 
 /// Searches the audit log, and changes the IP rules. Cheap to clone.
 ///

@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, Target, expect_reply, wrong_reply};
 use crate::error::ClientError;
 use crate::node_connection::{CallError, Unreachable};
 use crate::options::ClientOptions;
-use crate::route::Repeat;
+use crate::request_retry::Repeat;
 use crate::scope::Scope;
 
 /// How long a node may take to write down the rows of a partition.

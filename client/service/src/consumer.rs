@@ -31,8 +31,8 @@ use crate::leader_watcher::{Need, Wait};
 use crate::node_connection::{CallError, Lane, NewStream, NodeConnection};
 use crate::read_window::ReadWindow;
 use crate::record::{ReceivedRecord, Records};
+use crate::request_retry::Route;
 use crate::retry_cause::Obstacle;
-use crate::route::Route;
 
 /// A stream that waited this long at the end of the partition counts as served without a batch.
 const STABLE_STREAM_AGE: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use fleetline_types::{Feature, Gaps, Offset, PartitionId};
 use crate::admin::Admin;
 use crate::cluster::{Target, expect_reply};
 use crate::error::ClientError;
-use crate::route::Repeat;
+use crate::request_retry::Repeat;
 
 /// Counts records. A restore or a recovery leaves a large gap in the offsets, so their difference can be far too high.
 /// Cheap to clone.

@@ -24,7 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use crate::cluster::{Cluster, Target};
 use crate::frames::StreamEnd;
 use crate::options::bounded;
-use crate::route::Repeat;
+use crate::request_retry::Repeat;
 
 /// The silence after which a wait is watched, and the time between two questions to a node.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -53,10 +53,10 @@ mod producer;
 mod read_window;
 mod record;
 mod recovery_admin;
+mod request_retry;
 #[cfg(feature = "rest")]
 pub mod rest;
 mod retry_cause;
-mod route;
 mod scope;
 mod stream_identity;
 

@@ -12,7 +12,7 @@
 //! A node limits the streams of a connection, up to release 0.3.0 to 512. When they are used up, further streams go over
 //! another connection to the same node.
 
-mod mute;
+mod silent_connection;
 mod socket;
 
 use std::collections::BTreeSet;
@@ -33,7 +33,7 @@ use quinn::{Connection, Endpoint, EndpointConfig, SendStream, VarInt};
 use thiserror::Error;
 use tokio::task::AbortHandle;
 
-use self::mute::Progress;
+use self::silent_connection::Progress;
 use self::socket::{Refusals, socket_to};
 use crate::backoff::Backoff;
 use crate::batch_format::BATCH_BYTES_MAX;

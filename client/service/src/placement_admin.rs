@@ -10,7 +10,7 @@ use fleetline_types::{Feature, NodeId};
 use crate::admin::Admin;
 use crate::cluster::{Target, wrong_reply};
 use crate::error::ClientError;
-use crate::route::Repeat;
+use crate::request_retry::Repeat;
 
 /// Changes how many replicas a partition has, and which nodes may lead. Cheap to clone.
 ///

@@ -6,7 +6,7 @@ use fleetline_types::{Feature, NodeId, PartitionId};
 use crate::admin::Admin;
 use crate::cluster::{Target, wrong_reply};
 use crate::error::ClientError;
-use crate::route::Repeat;
+use crate::request_retry::Repeat;
 
 /// The calls behind `fleetline cluster recover`. They need admin access and feature level 5. Cheap to clone.
 ///

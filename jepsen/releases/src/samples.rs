@@ -25,7 +25,7 @@ mod monitor;
 mod ownership;
 #[path = "../../../broker/services/provisioning/src/documents/samples.rs"]
 mod provisioning;
-#[path = "../../../broker/frontends/http/src/storage/documents/samples.rs"]
+#[path = "../../../broker/frontends/http/src/uploaded_files/documents/samples.rs"]
 mod uploads;
 #[path = "../../../broker/services/workflows/src/apps/samples.rs"]
 mod workflows;

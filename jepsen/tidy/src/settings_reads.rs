@@ -64,6 +64,6 @@ pub fn check(path: &str, text: &str) -> Vec<Problem> {
 fn only_unconfirmed_calls_in_product_code_are_reported() {
     let text = "let a = verify_key(&s);\nlet b = s.verify_key();\nhub.sync_settings();\nmod tests {\nhub.sync_settings();";
     let lines = |path| check(path, text).iter().map(|problem| problem.line).collect::<Vec<_>>();
-    assert_eq!(lines("broker/frontends/kafka/src/login.rs"), [1, 3]);
+    assert_eq!(lines("broker/frontends/kafka/src/sasl_login.rs"), [1, 3]);
     assert!(lines("broker/access/src/login.rs").is_empty());
 }

@@ -12,11 +12,11 @@ use fleetline_expression::time::format_ms;
 use serde::Serialize;
 
 use self::withheld::Withheld;
-use crate::conceal;
+use crate::hide_errors;
 use crate::journal::Damaged;
 use crate::plan::Plan;
 use crate::plan::action::Kind;
-use crate::redact::{SentSecrets, redact};
+use crate::redact_credentials::{SentSecrets, redact};
 use crate::run::state::{State, Step};
 use crate::run::{ACTION_FAILED, ACTION_TIMED_OUT, INVALID_TEMPLATE, LIMIT_EXCEEDED, Run, termination};
 use crate::step::{Failure, Status, StepId};
@@ -220,9 +220,11 @@ impl Viewer<'_> {
         let action = self.state.action(id);
         match error.code.as_str() {
             _ if action.is_hidden() => error.clone(),
-            INVALID_TEMPLATE => Failure::new(INVALID_TEMPLATE, conceal::recorded_expression(&error.message)),
+            INVALID_TEMPLATE => {
+                Failure::new(INVALID_TEMPLATE, hide_errors::recorded_expression(&error.message))
+            }
             LIMIT_EXCEEDED | ACTION_FAILED | ACTION_TIMED_OUT => error.clone(),
-            _ => conceal::failure(error),
+            _ => hide_errors::failure(error),
         }
     }
 

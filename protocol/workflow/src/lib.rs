@@ -9,8 +9,8 @@
 mod call;
 mod catalog;
 mod check;
-mod conceal;
 pub mod connectors;
+mod hide_errors;
 mod history;
 mod host;
 mod journal;
@@ -19,7 +19,7 @@ pub mod mock;
 mod plan;
 pub mod project;
 pub mod recurrence;
-mod redact;
+mod redact_credentials;
 mod retry;
 mod run;
 mod schema;

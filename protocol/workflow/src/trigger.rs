@@ -2,9 +2,9 @@
 
 use fleetline_expression::{Budget, Context, Source, Template, Value, time};
 
-use crate::conceal;
 use crate::connectors::alarm_filter::AlarmFilter;
 use crate::connectors::{HubTrigger, ReceiveShape};
+use crate::hide_errors;
 use crate::host::Host;
 use crate::journal::Firing;
 use crate::limits::{NAME_BYTES_MAX, SPLIT_BYTES_MAX, SPLIT_MAX, VALUE_BYTES_MAX, measure};
@@ -230,7 +230,7 @@ impl TriggerEvent<'_> {
     fn evaluate(&mut self, field: &str, template: &Template, budget: &mut Budget) -> Result<Value, String> {
         template.evaluate_within(self, budget).map_err(|error| {
             let is_secret = self.plan.hides_trigger || self.plan.reads_secrets(template);
-            format!("{field}: {}", if is_secret { conceal::expression(&error) } else { error })
+            format!("{field}: {}", if is_secret { hide_errors::expression(&error) } else { error })
         })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The submodules are the parts of [`Driver`] that work on its groups and its transport.
 
-mod elections;
+mod election_counter;
 mod fast_failover;
 mod fetch_entries;
 mod inbound;
@@ -75,7 +75,7 @@ pub(crate) struct GroupEntry {
     pub(crate) calls: OpenCalls,
     pub(crate) receiving: Receiving,
     pub(crate) torn: Arc<VoteRestriction>,
-    pub(crate) elections: elections::Elections,
+    pub(crate) elections: election_counter::Elections,
 }
 
 /// Why a forwarded command has no reply.

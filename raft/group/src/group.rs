@@ -34,7 +34,7 @@ use crate::error::{GroupError, ProposeError};
 use crate::log_repair::{forget_mixture, keep_before_lost_tail, mend, unreadable};
 use crate::log_store::{EntryFetcher, LogStore};
 use crate::machine::Machine;
-use crate::proposals::{Proposals, Urgency};
+use crate::proposal_batching::{Proposals, Urgency};
 use crate::read_index::{Confirmations, ReadRounds};
 use crate::shared_rounds::SharedRounds;
 use crate::shared_task::SharedTask;

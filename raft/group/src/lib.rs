@@ -35,7 +35,7 @@ mod log_repair;
 mod log_store;
 mod machine;
 mod panic_detection;
-mod proposals;
+mod proposal_batching;
 mod read_index;
 mod replay;
 mod responder;

@@ -12,7 +12,7 @@
 //! The interval follows the time that commits take. It ends early when the senders of the previous round have all returned,
 //! because senders that wait for each acknowledgement would otherwise lose throughput.
 //!
-//! Called by `proposals`. Invariants:
+//! Called by `proposal_batching`. Invariants:
 //! 1. A round waits for at most [`INTERVAL_MAX`], and never for another group's commit.
 //! 2. Only timing changes.
 

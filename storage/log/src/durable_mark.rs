@@ -22,7 +22,7 @@ use fleetline_env::{Disk, DiskFile, Monotonic};
 use fleetline_types::mutant;
 use parking_lot::{Condvar, Mutex};
 
-use crate::unreadable::open_or_replace;
+use crate::bad_blocks::open_or_replace;
 
 const SLOT_BYTES: usize = 512;
 /// The pause after each write. The mark's sync costs as much as a round of the log, so it must be much rarer than small rounds.

@@ -15,10 +15,10 @@ use fleetline_types::{GroupId, LogId, LogIndex};
 use parking_lot::Mutex;
 
 use self::disk_probe::DiskProbe;
+use crate::bad_blocks::read_around;
 use crate::entry_locations::Loc;
-use crate::scan::scan;
+use crate::segment_scan::scan;
 use crate::shared::Core;
-use crate::unreadable::read_around;
 
 /// After this time a read error counts as a bad block, if the rest of the segment is readable.
 const BAD_BLOCK_AFTER: Duration = Duration::from_secs(1);

@@ -20,14 +20,17 @@
 #![deny(missing_docs)]
 
 mod api;
+mod bad_blocks;
 mod durable_mark;
 mod entry_locations;
 mod error;
 mod failed_reads;
 mod frame;
+mod group_commit;
 mod group_state;
 mod index;
 mod live_bytes;
+mod locks;
 pub mod memory;
 mod open_files;
 mod options;
@@ -37,18 +40,15 @@ mod recovery;
 mod repair;
 mod replay;
 mod retention;
-mod scan;
 mod sealed_locations;
 mod seg_log;
 mod segment;
 mod segment_index;
+mod segment_scan;
 mod shared;
-mod sync;
 #[cfg(test)]
 mod tests;
-mod unreadable;
-mod votes;
-mod writer;
+mod vote_copy;
 
 pub use api::{
     Done, GroupLogState, InstallPrefix, LogEntry, LogStats, NodeLog, Payload, Purpose, VoteRecord,

@@ -8,7 +8,7 @@
 //! 1. No lock is held while a file is opened or read.
 //! 2. A deleted segment is not kept open, because its bytes would stay on the disk.
 //!
-//! Not here: the active segment, which the writer holds open (`writer.rs`).
+//! Not here: the active segment, which the writer holds open (`group_commit.rs`).
 
 use std::collections::VecDeque;
 use std::io;

@@ -5,13 +5,13 @@
 //! the queue, and the writer can take group locks while senders wait for room.
 //!
 //! All hand-written synchronization is here. `src/tests/loom_models.rs` compiles this file a second time, with loom's types as
-//! `super::sync`. So it must import nothing else from the crate, and its unit test is in `src/tests.rs`.
+//! `super::locks`. So it must import nothing else from the crate, and its unit test is in `src/tests.rs`.
 //!
 //! Not here: what a request is; fairness between senders.
 
 use std::collections::VecDeque;
 
-use super::sync::{Condvar, Mutex};
+use super::locks::{Condvar, Mutex};
 
 /// A queue of requests with a limit on their bytes.
 #[derive(Debug)]

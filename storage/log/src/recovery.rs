@@ -13,7 +13,7 @@
 //!   unavailable until they are repaired.
 //! - *Amnesia*: the range may have held a vote that no later checkpoint repeats, or the log ends before its durable
 //!   mark, or the caller knows that there was more ([`Past`]). Every group, known or unknown, then withholds its vote
-//!   until it has caught up with its peers. Lost votes are restored from their second copy (`votes.rs`).
+//!   until it has caught up with its peers. Lost votes are restored from their second copy (`vote_copy.rs`).
 //!
 //! Recovery deletes only data that a log frame or an incomplete last write accounts for. If it meets a format of a
 //! later release, it refuses to open the log and changes nothing.
@@ -31,19 +31,19 @@ use fleetline_env::OpenMode;
 use fleetline_env::descriptors::is_lacking;
 use fleetline_types::{mutant, situation};
 
+use crate::bad_blocks::read_around;
 use crate::entry_locations::{Filed, Loc};
 use crate::error::io_error;
 use crate::frame::{Frame, FrameKind, HEADER_BYTES, Place, SegmentHead, SegmentSpan};
+use crate::group_commit::Start;
 use crate::group_state::{Cell, CellState};
 use crate::index::GroupMeta;
 use crate::replay::Replay;
-use crate::scan::{Gap, Scan, scan};
 use crate::segment::{Found, Segment, parse_name, read_file, segment_path, sidecar_path, write_file};
 use crate::segment_index::{EntryRun, Record, Sidecar, SidecarBuilder, decode_first, read_block};
+use crate::segment_scan::{Gap, Scan, scan};
 use crate::shared::{Core, note};
-use crate::unreadable::read_around;
-use crate::votes::Votes;
-use crate::writer::Start;
+use crate::vote_copy::Votes;
 use crate::{DamagedRange, LogError, MarkPolicy, OnlyCopies, Past, RecoveryReport};
 
 /// Recovers the log; fills the groups and segments of `core`.
@@ -175,7 +175,7 @@ impl<'a> Recovery<'a> {
 
     /// Makes the last write durable before anything builds on it. The previous process may have been killed before its sync,
     /// or the sync may have failed. The frames are readable from the page cache in both cases. After a failed sync Linux
-    /// marks their pages clean, so another sync alone would write nothing. All earlier writes were synced (`writer.rs`).
+    /// marks their pages clean, so another sync alone would write nothing. All earlier writes were synced (`group_commit.rs`).
     fn persist_last_write(&self, id: u32, frames: &[Found], bytes: &[u8]) -> io::Result<()> {
         let Some(last) = frames.last().map(|found| found.frame) else { return Ok(()) };
         let is_marked = self.report.mark.is_some_and(|mark| mark >= last.seq);

@@ -14,7 +14,7 @@ use crate::frame::{Frame, FrameKind, SegmentHead};
 use crate::index::GroupIndex;
 use crate::segment::Found;
 use crate::segment_index::EntryRun;
-use crate::votes::Votes;
+use crate::vote_copy::Votes;
 
 /// The state that the frames build up.
 #[derive(Default)]

@@ -28,13 +28,13 @@ use bytes::Bytes;
 use fleetline_types::{GroupId, LogIndex, mutant, situation};
 
 use crate::frame::FrameKind;
+use crate::group_commit::entries_bytes;
 use crate::group_state::Cell;
 use crate::live_bytes::Usage;
 use crate::reader;
 use crate::segment::{Segment, segment_path, sidecar_path, write_file};
 use crate::segment_index::{EntryRun, Sidecar, decode_block};
 use crate::shared::{Chores, Core, Work, note};
-use crate::writer::entries_bytes;
 use crate::{LogEntry, LogError};
 
 /// A segment is emptied when its live bytes are less than one part in this many.

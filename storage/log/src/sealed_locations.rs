@@ -14,14 +14,14 @@ use fleetline_env::descriptors::is_lacking;
 use parking_lot::Mutex;
 
 use crate::LogError;
+use crate::bad_blocks::read_around;
 use crate::entry_locations::{Filed, Loc, Spot};
 use crate::error::io_error;
 use crate::group_state::Cell;
-use crate::scan::scan;
 use crate::segment::sidecar_path;
 use crate::segment_index::{SidecarBuilder, read_block};
+use crate::segment_scan::scan;
 use crate::shared::Core;
-use crate::unreadable::read_around;
 
 /// Most blocks kept: 8 MiB.
 const BLOCKS_MAX: usize = 256;

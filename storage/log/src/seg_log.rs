@@ -22,14 +22,14 @@ use fleetline_env::{Clock, Disk, FileLock};
 use fleetline_types::{GroupId, LogId, LogIndex};
 use parking_lot::Mutex;
 
+use crate::bad_blocks::is_unreadable;
 use crate::durable_mark::{self, DurableMark};
 use crate::frame::{Frame, FrameKind, HEADER_BYTES, PAYLOAD_BYTES_MAX};
+use crate::group_commit::{self, Writer, entries_bytes};
 use crate::group_state::CellState;
 use crate::segment::SEGMENT_BYTES_MAX;
 use crate::shared::{Core, Request, Work, note};
-use crate::unreadable::is_unreadable;
-use crate::votes::Votes;
-use crate::writer::{self, Writer, entries_bytes};
+use crate::vote_copy::Votes;
 use crate::{
     Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogOptions, LogStats, NodeLog, OnlyCopies,
     Purpose, RecoveryReport, VoteRecord, WriterMode, reader, recovery, repair, retention,
@@ -277,8 +277,8 @@ fn spawn(core: &Arc<Core>, writer: Writer) -> Result<Vec<JoinHandle<()>>, LogErr
     let keeper = core.clone();
     let named = |name: &str| std::thread::Builder::new().name(name.to_owned());
     let threads = [
-        named("log-writer").spawn(move || writer::run(writer)),
-        named("log-mark").spawn(move || writer::run_mark(&mark)),
+        named("log-writer").spawn(move || group_commit::run(writer)),
+        named("log-mark").spawn(move || group_commit::run_mark(&mark)),
         named("log-keeper").spawn(move || retention::run(&keeper)),
     ];
     threads.into_iter().map(|thread| thread.map_err(crate::error::io_error)).collect()

@@ -5,7 +5,7 @@
 //!   0000000007.idx   its sidecar once it is sealed (`segment_index.rs`)
 //! ```
 //!
-//! Not here: starting segments (`writer.rs`), deleting them (`retention.rs`), and caching open files
+//! Not here: starting segments (`group_commit.rs`), deleting them (`retention.rs`), and caching open files
 //! (`open_files.rs`).
 
 use std::collections::BTreeMap;

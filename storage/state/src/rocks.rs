@@ -19,7 +19,7 @@
 //! 2. Memory stays near `block_cache_bytes + memtable_bytes`: the store stalls when memtables can't be
 //!    flushed as fast as they fill (`writes`).
 //! 3. A flush includes every batch that was accepted before it began. While there is a spare copy, a flush also
-//!    updates it (`spare`).
+//!    updates it (`spare_copy`).
 //!
 //! Not here: what rows mean, when to flush (`raft/group`), backup.
 
@@ -42,17 +42,17 @@ use crate::{KeyKind, Row, StateBatch, StateError, StateSnapshot, StateStats, Sta
 mod damage;
 mod empty_queues;
 mod iterator_release;
+mod locks;
 #[cfg(test)]
 #[path = "rocks/tests/loom_models.rs"]
 mod loom_models;
 mod manifest;
 mod merge;
 mod shard;
-mod spare;
+mod spare_copy;
 mod spare_files;
 #[cfg(test)]
 mod spare_tests;
-mod sync;
 mod view;
 mod write_coalescing;
 mod writes;
@@ -60,7 +60,7 @@ mod writes;
 use damage::{Damage, During};
 use empty_queues::EmptyQueues;
 use iterator_release::{OwnedIterator, Release};
-pub use spare::SpareCopy;
+pub use spare_copy::SpareCopy;
 use write_coalescing::{Held, is_held};
 use writes::Writes;
 

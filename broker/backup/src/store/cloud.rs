@@ -1,6 +1,6 @@
 //! Opens S3 buckets and Azure containers.
 //!
-//! The endpoint, the region and the keys come from the environment (`credentials`). `connector` provides the HTTP
+//! The endpoint, the region and the keys come from the environment (`credentials`). `http_client` provides the HTTP
 //! client, and `retrying` the retries. The check at the start only reads, so a key that may not write fails at the first upload.
 
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use object_store::{
     ClientConfigKey as ClientKey, ClientOptions, Error, ObjectStore, ObjectStoreExt, RetryConfig,
 };
 
-use super::connector::Connector;
 use super::credentials::{self, Variables};
 use super::directory::PENDING;
+use super::http_client::Connector;
 use super::key_files;
 use super::paging::Paging;
 use super::retrying::{Cloud, RetryLimits, Retrying};
@@ -133,7 +133,7 @@ fn s3(
     Ok(prefixed(store, prefix))
 }
 
-/// Opens the S3 bucket that `builder` describes, for the files of a route. All requests go through `connector`, and none is
+/// Opens the S3 bucket that `builder` describes, for the files of a route. All requests go through `http_client`, and none is
 /// sent yet.
 ///
 /// # Errors
@@ -181,7 +181,7 @@ fn azure(
     azure_with(builder, vars, container, prefix, retry_limits)
 }
 
-/// Opens an Azure container with only the credentials in `connection_string`. All requests go through `connector`, and none
+/// Opens an Azure container with only the credentials in `connection_string`. All requests go through `http_client`, and none
 /// is sent yet.
 ///
 /// # Errors

@@ -15,8 +15,8 @@ use object_store::aws::{AwsCredential, AwsCredentialProvider};
 use object_store::azure::{AzureCredentialProvider, MicrosoftAzureBuilder};
 use object_store::{CredentialProvider, StaticCredentialProvider};
 
-use super::connector::Connector;
 use super::credentials::{self, SECRETS, Variables};
+use super::http_client::Connector;
 use super::retrying::RetryLimits;
 
 /// How often the files are read. A secret store may revoke the previous key at once.

@@ -1,6 +1,6 @@
 //! Splits the segments of an uploaded file's path that are too long for a file system into nested directories.
 //!
-//! Called by `directory`, and by `monitored` for a bucket that keeps its objects in a file system, as MinIO does. A long segment `abcdef` is stored like `abc~/~def`.
+//! Called by `directory`, and by `availability` for a bucket that keeps its objects in a file system, as MinIO does. A long segment `abcdef` is stored like `abc~/~def`.
 //!
 //! Invariants:
 //! 1. A path that fits is stored as it is.

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use super::cloud::{build_bucket, open_container};
 use super::retrying::{RetryLimits, Retrying};
-use crate::check::check_group;
+use crate::verify_earlier_pieces::check_group;
 use crate::writer::{PART_BYTES_MIN, Writer};
 use crate::{
     ArchiveError, Backup, Catalog, Check, Copy, CreateOptions, Nodes, Piece, Pruned, Refusal, Store,

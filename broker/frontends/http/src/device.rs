@@ -4,9 +4,9 @@
 //! a change is applied, the credential is verified again and the change is retried.
 
 mod batch;
-mod commands;
-mod events;
+mod cloud_to_device;
 mod system_properties;
+mod telemetry;
 mod uploads;
 
 use fleetline_access::Action;
@@ -84,19 +84,25 @@ pub(crate) const GATEWAY_ROUTES: &[Endpoint] = &[
 // An operation with several paths, such as those for a device and for a module, is declared once.
 
 const fn send_events(pattern: &'static str, summary: &'static str) -> Endpoint {
-    Endpoint(Route::new(pattern, Action::ConnectDevice, summary), |call| Box::pin(events::send(call)))
+    Endpoint(Route::new(pattern, Action::ConnectDevice, summary), |call| Box::pin(telemetry::send(call)))
 }
 
 const fn receive(pattern: &'static str, summary: &'static str) -> Endpoint {
-    Endpoint(Route::new(pattern, Action::ConnectDevice, summary), |call| Box::pin(commands::receive(call)))
+    Endpoint(Route::new(pattern, Action::ConnectDevice, summary), |call| {
+        Box::pin(cloud_to_device::receive(call))
+    })
 }
 
 const fn complete(pattern: &'static str, summary: &'static str) -> Endpoint {
-    Endpoint(Route::new(pattern, Action::ConnectDevice, summary), |call| Box::pin(commands::complete(call)))
+    Endpoint(Route::new(pattern, Action::ConnectDevice, summary), |call| {
+        Box::pin(cloud_to_device::complete(call))
+    })
 }
 
 const fn abandon(pattern: &'static str, summary: &'static str) -> Endpoint {
-    Endpoint(Route::new(pattern, Action::ConnectDevice, summary), |call| Box::pin(commands::abandon(call)))
+    Endpoint(Route::new(pattern, Action::ConnectDevice, summary), |call| {
+        Box::pin(cloud_to_device::abandon(call))
+    })
 }
 
 const fn finish_upload(pattern: &'static str, summary: &'static str) -> Endpoint {

@@ -28,12 +28,12 @@ mod call;
 mod consumer_groups_api;
 mod device;
 mod errors;
-mod events;
-mod forwarded;
+mod event_publishing;
 mod hub_file;
 mod message;
 mod node_queries;
 mod openapi;
+mod proxy_client_address;
 mod refusal_log;
 mod reply;
 mod request_header_case;
@@ -41,9 +41,9 @@ mod response_header_case;
 mod router;
 mod service;
 mod setting_change;
-mod storage;
 mod streams_api;
 mod timeouts;
+mod uploaded_files;
 mod websocket;
 
 use std::convert::Infallible;
@@ -75,8 +75,8 @@ pub use fleetline_hub::http::mount::{Body, Chained, HttpMount, PeerInfo};
 pub use hub_file::{HubFileApi, HubFileOptions};
 pub use node_queries::NodeQueries;
 pub use router::routes;
-pub use storage::{BytesLeft, DOCUMENTS, ObjectFront, ObjectLimits, UploadService};
 pub use streams_api::StreamsApi;
+pub use uploaded_files::{BytesLeft, DOCUMENTS, ObjectFront, ObjectLimits, UploadService};
 pub use websocket::WebSocketStream;
 
 /// Takes over a WebSocket.
@@ -260,7 +260,7 @@ fn identify(
 ) -> Result<PeerInfo, RestError> {
     let headers = request.headers();
     let client = if headers.get_all(header::HOST).iter().all(|host| host.to_str().is_ok()) {
-        Ok(forwarded::caller(&context.limits.proxies, peer, headers))
+        Ok(proxy_client_address::caller(&context.limits.proxies, peer, headers))
     } else {
         Err(RestError::invalid("the Host header is not ASCII"))
     };

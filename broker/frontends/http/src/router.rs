@@ -12,8 +12,8 @@ use http::{Method, Response};
 
 use crate::call::{Call, Endpoint, Handler};
 use crate::reply::{Answer, Body};
-use crate::storage::blob_api;
-use crate::{authentication, device, errors, events, openapi, refusal_log, service, websocket};
+use crate::uploaded_files::blob_api;
+use crate::{authentication, device, errors, event_publishing, openapi, refusal_log, service, websocket};
 
 /// The oldest supported API version: the first version of Azure IoT Hub that wasn't a preview.
 const API_VERSION_MIN: &str = "2016-02-03";
@@ -53,7 +53,7 @@ const APIS: &[(Api, &[Endpoint])] = &[
     (Api::WebSocket, websocket::ROUTES),
     (Api::Device, device::GATEWAY_ROUTES),
     // These come last, because their paths start with any name.
-    (Api::Events, events::ROUTES),
+    (Api::Events, event_publishing::ROUTES),
 ];
 
 /// Declared here, because the handler lists all routes.
@@ -129,7 +129,7 @@ impl Protocol for RoutedCall {
         let call = &mut self.call;
         match self.api {
             Some(Api::Storage) => blob_api::authorize(call, action).await.map_err(|error| error.0),
-            Some(Api::Events) => events::authorize_sender(call, action).await,
+            Some(Api::Events) => event_publishing::authorize_sender(call, action).await,
             _ => authentication::authorize(call, action).await,
         }
     }
@@ -169,7 +169,11 @@ fn check_version(query: &Query) -> Result<(), RestError> {
 }
 
 fn find(method: &Method, path: &str) -> Result<Found<(Api, Handler)>, RestError> {
-    let path = if websocket::is_default_path(path) { "/mqtt" } else { events::without_repeated_suffix(path) };
+    let path = if websocket::is_default_path(path) {
+        "/mqtt"
+    } else {
+        event_publishing::without_repeated_suffix(path)
+    };
     route::find(endpoints(), method.as_str(), path).map_err(|error| match error {
         NoRoute::NotFound if is_registration(path) => {
             RestError::coded(ErrorCode::IotHubUnauthorized, "the hub has no such ID scope")

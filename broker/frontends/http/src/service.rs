@@ -1,9 +1,9 @@
 //! The Azure IoT Hub API for back-end services: the registry, twins, direct methods, cloud-to-device messages, feedback and
 //! queries.
 
-mod authorities;
 mod bulk;
-mod commands;
+mod ca_proof_of_possession;
+mod cloud_to_device;
 pub(super) mod device_scopes;
 mod digital_twins;
 mod feedback;
@@ -142,12 +142,12 @@ const fn delete_identity(pattern: &'static str, action: Action, summary: &'stati
 
 const fn send_message(pattern: &'static str, summary: &'static str) -> Endpoint {
     let route = Route::new(pattern, Action::SendToDevices, summary).audited(Kind::Devices, "send command");
-    Endpoint(route, |call| Box::pin(commands::send(call)))
+    Endpoint(route, |call| Box::pin(cloud_to_device::send(call)))
 }
 
 const fn purge_queue(pattern: &'static str, summary: &'static str) -> Endpoint {
     let route = Route::new(pattern, Action::PurgeQueues, summary).audited(Kind::Devices, "purge commands");
-    Endpoint(route, |call| Box::pin(commands::purge(call)))
+    Endpoint(route, |call| Box::pin(cloud_to_device::purge(call)))
 }
 
 const fn get_twin(pattern: &'static str, summary: &'static str) -> Endpoint {

@@ -8,8 +8,8 @@ use fleetline_access::decision::AuditTrail;
 
 use crate::KafkaFront;
 use crate::brokers::{Layout, Listener};
-use crate::login::Login;
 use crate::memory::Account;
+use crate::sasl_login::Login;
 
 /// The sender of a request, as a handler sees it.
 #[derive(Clone, Copy)]

@@ -21,13 +21,13 @@ use fleetline_kafka::{
 use fleetline_settings::definitions::kafka::KAFKA;
 use fleetline_types::Feature;
 
-use crate::admin::{audited, authorize, reported, require_named};
 use crate::client::Client;
 use crate::errors::Refusal;
 use crate::known_configs::{
     CLEANUP_POLICY, CONFIGS, CREATE_TIME, LOG_APPEND_TIME, MESSAGE_BYTES_DEFAULT, RETENTION_BYTES,
     RETENTION_MS, RecordRules, TIMESTAMP_TYPE, Values, values_of,
 };
+use crate::topic_admin::{audited, authorize, reported, require_named};
 use crate::topics::{self, Content, Topic};
 
 /// Values of `resource_type`.

@@ -27,7 +27,9 @@ use crate::fetch::Fetcher;
 use crate::memory::Kind;
 use crate::produce::{self, Producing};
 use crate::socket::{Frame, Incoming, Socket};
-use crate::{KafkaFront, admin, configs, delete_records, group_access, login, metadata, offsets};
+use crate::{
+    KafkaFront, configs, delete_records, group_access, list_offsets, metadata, sasl_login, topic_admin,
+};
 
 /// The maximum size of a request. Java and librdkafka send at most 1 MiB by default.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
@@ -47,7 +49,7 @@ where
 {
     let _counted = Counted::new();
     let mut socket = Socket::new(io);
-    let end = match login::log_in(&front, &mut socket, peer.address).await {
+    let end = match sasl_login::log_in(&front, &mut socket, peer.address).await {
         Ok(login) => {
             let account = front.memory.account(login.policy(), peer.address.ip());
             socket.set_account(account.clone());
@@ -120,7 +122,7 @@ impl<'a, IO: AsyncRead + AsyncWrite + Unpin> Connection<'a, IO> {
     async fn answer_requests(&mut self) -> Result<Infallible, End> {
         loop {
             let Frame { bytes, memory: _memory } = self.next_frame().await?;
-            self.watch.check_with(self.client, &login::leased_settings(self.client.front).await?)?;
+            self.watch.check_with(self.client, &sasl_login::leased_settings(self.client.front).await?)?;
             match Incoming::decode(bytes)? {
                 Incoming::Request(header, request) => {
                     metrics::counter!("fleetline_kafka_requests_total", "request" => header.api_key.name())
@@ -236,12 +238,12 @@ async fn answer(
         }
         Request::InitProducerId(request) => produce::init_producer(client, &request).into(),
         Request::Fetch(request) => fetcher.fetch(client, header.version, request).await.into(),
-        Request::ListOffsets(request) => offsets::list(client, request).await.into(),
-        Request::CreateTopics(request) => admin::create_topics(client, request).await.into(),
-        Request::DeleteTopics(request) => admin::delete_topics(client, request).await.into(),
-        Request::CreatePartitions(request) => admin::create_partitions(client, request).into(),
+        Request::ListOffsets(request) => list_offsets::list(client, request).await.into(),
+        Request::CreateTopics(request) => topic_admin::create_topics(client, request).await.into(),
+        Request::DeleteTopics(request) => topic_admin::delete_topics(client, request).await.into(),
+        Request::CreatePartitions(request) => topic_admin::create_partitions(client, request).into(),
         Request::DeleteRecords(request) => delete_records::delete(client, request).await.into(),
-        Request::DescribeAcls(_) => admin::no_acls().into(),
+        Request::DescribeAcls(_) => topic_admin::no_acls().into(),
         Request::DescribeConfigs(request) => configs::describe(client, request).await.into(),
         Request::AlterConfigs(request) => configs::replace(client, request).await.into(),
         Request::IncrementalAlterConfigs(request) => configs::change(client, request).await.into(),

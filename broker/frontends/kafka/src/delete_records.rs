@@ -11,9 +11,9 @@ use fleetline_kafka::{
 use fleetline_types::{Feature, Offset};
 use futures::future::join_all;
 
-use crate::admin::{audited, require_named};
 use crate::client::Client;
 use crate::errors::Refusal;
+use crate::topic_admin::{audited, require_named};
 use crate::topics::{self, Content, Topic};
 
 /// The offset that asks for all records.

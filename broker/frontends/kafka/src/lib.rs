@@ -24,7 +24,6 @@
 //! Not supported: transactions, fetch sessions, leader epochs and topic IDs.
 #![deny(missing_docs)]
 
-mod admin;
 mod brokers;
 mod client;
 mod configs;
@@ -37,16 +36,17 @@ mod group_lag;
 mod group_status;
 mod groups;
 mod known_configs;
-mod login;
+mod list_offsets;
 mod memory;
 mod metadata;
-mod offsets;
 mod produce;
 mod records;
+mod sasl_login;
 mod socket;
 #[cfg(test)]
 mod tests;
 mod time_search;
+mod topic_admin;
 mod topics;
 
 use std::ops::Range;

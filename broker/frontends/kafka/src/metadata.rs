@@ -9,11 +9,11 @@ use fleetline_kafka::{
     MetadataResponse, MetadataTopic,
 };
 
-use crate::admin;
 use crate::brokers::Layout;
 use crate::client::Client;
 use crate::errors::Refusal;
 use crate::produce::no_transactions;
+use crate::topic_admin;
 use crate::topics::{self, Topic};
 
 /// The maximum number of partitions in a response. No hub has more, but a request can spell a name in many ways.
@@ -29,7 +29,7 @@ pub(crate) async fn describe(client: Client<'_>, request: MetadataRequest) -> Me
     if request.topics.as_ref().is_none_or(|names| names.iter().any(is_unknown)) {
         front.topics.refresh().await;
         if let (Some(names), true) = (&request.topics, request.allow_auto_topic_creation) {
-            admin::create_missing(client, names).await;
+            topic_admin::create_missing(client, names).await;
         }
     }
     let layout = client.layout().await;

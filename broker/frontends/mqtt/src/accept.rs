@@ -12,7 +12,7 @@ use fleetline_topics_service::Topics;
 use futures::future::BoxFuture;
 
 use crate::broker_client::{authentication, connect, event_loop};
-use crate::close::refused;
+use crate::close_reason::refused;
 use crate::context::MqttContext;
 use crate::device::connection::DeviceConnection;
 use crate::device::login;

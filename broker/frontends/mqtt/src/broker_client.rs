@@ -10,7 +10,7 @@
 //! | Part | Job |
 //! |---|---|
 //! | `client` | Who is connected, and what was negotiated |
-//! | `lifetime` | When the connection has to end |
+//! | `keep_alive_and_expiry` | When the connection has to end |
 //! | `open_session` | When the session has to be saved |
 //! | `publisher` | Which way each published message takes |
 //! | `subscriber` | Starting and ending subscriptions |
@@ -28,7 +28,7 @@ mod delivery;
 mod disconnect;
 pub(crate) mod event_loop;
 mod inbound;
-mod lifetime;
+mod keep_alive_and_expiry;
 mod limits;
 mod open_session;
 mod outbound;

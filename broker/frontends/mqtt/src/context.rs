@@ -12,7 +12,7 @@ use fleetline_hub::provisioning::Registrar;
 use fleetline_topics_service::Topics;
 use tokio::sync::Semaphore;
 
-use crate::close::Close;
+use crate::close_reason::Close;
 use crate::limits::{LARGE_CONNECTS_MAX, MqttLimits};
 use crate::login_limit::Logins;
 use crate::refusal_log::cut;

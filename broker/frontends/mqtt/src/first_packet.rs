@@ -6,7 +6,7 @@
 use fleetline_mqtt::{ConnAck, DecodeError, Dialect, Limits, Packet, Sender, Version, encode, reason};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-use crate::close::refused;
+use crate::close_reason::refused;
 use crate::context::MqttContext;
 use crate::device::login::{Received, received};
 use crate::limits::LARGE_CONNECT_BYTES_MAX;

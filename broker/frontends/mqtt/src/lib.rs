@@ -16,7 +16,7 @@
 
 mod accept;
 mod broker_client;
-mod close;
+mod close_reason;
 mod context;
 mod device;
 mod first_packet;

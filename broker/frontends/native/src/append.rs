@@ -31,7 +31,7 @@ use quinn::SendStream;
 
 use super::context::StreamContext;
 use super::stream::{FrameReader, StreamEnd, error_frame, finish, finish_with};
-use crate::meters::{Held, Meters};
+use crate::connection_metrics::{Held, Meters};
 
 /// The bytes of unsent responses beyond which no more are collected. A client that does not read its responses stalls
 /// only its own stream.

@@ -17,9 +17,9 @@ use super::context::{Safeguards, StreamContext, expiry, identify, track};
 use super::stream::{FrameReader, StreamEnd, error_frame, finish_with};
 use super::{FEATURES, Handshaking, Shared, append, call, read};
 use crate::access::{Access, Caller, check_produce, check_read};
+use crate::connection_metrics::Held;
 use crate::forward::Upstream;
-use crate::meters::Held;
-use crate::unread::announced_credit;
+use crate::unread_limit::announced_credit;
 
 /// How long the last answers of a node that has gone may take to reach a forwarded client.
 const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(500);

@@ -15,7 +15,7 @@ use crate::Shared;
 use crate::access::{Access, Caller, operation};
 use crate::forward::Upstream;
 use crate::group_start::GroupStarts;
-use crate::unread::UnreadBudget;
+use crate::unread_limit::UnreadBudget;
 
 /// How long a local operator's request for the node's status waits for the lease on the settings, before it is answered anyway.
 const STATUS_WAIT: Duration = Duration::from_millis(500);

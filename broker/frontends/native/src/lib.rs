@@ -23,16 +23,16 @@ mod audit;
 pub mod call;
 mod compat;
 mod connection;
+mod connection_metrics;
 mod context;
 mod endpoint;
 pub mod forward;
 mod group_start;
 pub mod limits;
-mod meters;
 mod read;
 pub mod remote_metadata;
 mod stream;
-mod unread;
+mod unread_limit;
 
 use std::io;
 use std::net::SocketAddr;
@@ -50,10 +50,10 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::access::Authorizer;
+use crate::connection_metrics::{Held, Meters};
 pub use crate::endpoint::{EndpointOptions, open_endpoint};
 use crate::forward::{Forwarder, Forwarding};
 use crate::limits::{LimitError, QuicLimits};
-use crate::meters::{Held, Meters};
 
 /// The optional features that this server announces in its hello.
 pub(crate) const FEATURES: &[&str] = &[];

@@ -1,5 +1,5 @@
 //! The limits of the native front end, with their defaults and reasons. Each limit is checked before memory is
-//! allocated, and has a metric that shows its usage (`meters.rs`).
+//! allocated, and has a metric that shows its usage (`connection_metrics.rs`).
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@
 //! therefore its credit and one read of the partition ([`crate::limits::QuicLimits::read_bytes_max`]).
 //! The next read runs while the last one is being written, as long as no more than one read waits.
 //!
-//! For clients that need it, a read also waits for room on the connection before it is sent (`unread`).
+//! For clients that need it, a read also waits for room on the connection before it is sent (`unread_limit`).
 //!
 //! Bodies are the stored bytes: they go from the hub to QUIC as `Bytes` and are never copied here.
 //!
@@ -29,9 +29,9 @@ use tokio::sync::SemaphorePermit;
 
 use super::context::StreamContext;
 use super::stream::{FrameReader, StreamEnd, error_frame, finish, finish_with};
+use crate::connection_metrics::Meters;
 use crate::limits::QuicLimits;
-use crate::meters::Meters;
-use crate::unread::Share;
+use crate::unread_limit::Share;
 
 type Reading<'a> = Pin<Box<dyn Future<Output = Result<ReadReply, HubError>> + Send + 'a>>;
 /// A read that waits for room on the connection. `None` if the node is short of memory and has given it up.

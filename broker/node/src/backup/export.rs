@@ -2,7 +2,7 @@
 //!
 //! The client requests a replica's data chunk by chunk, and the source stays open between requests. Each export starts after
 //! a read barrier, so it contains everything that was acknowledged before. An open export holds its entries
-//! against retention. A backup can also ask for a hold that outlasts the export (`holds`).
+//! against retention. A backup can also ask for a hold that outlasts the export (`log_holds`).
 //!
 //! `storage/snapshot` defines the format, and `broker/backup` stores the data.
 
@@ -20,7 +20,7 @@ use fleetline_types::{GroupId, LogIndex};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::backup::holds::BackupHolds;
+use crate::backup::log_holds::BackupHolds;
 
 /// The size of a chunk. It must fit into the header of a response.
 const CHUNK_BYTES: usize = 768 << 10;

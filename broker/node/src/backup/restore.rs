@@ -1,4 +1,4 @@
-//! Restores a backup into an empty data directory. The result is a cluster of one node, or one node of several (`parts`).
+//! Restores a backup into an empty data directory. The result is a cluster of one node, or one node of several (`restore_parts`).
 //!
 //! ```text
 //! fleetline restore   pieces ──► rows, renewed, and log ──► one member of each group ──► node.json
@@ -36,9 +36,9 @@ use parking_lot::Mutex;
 
 use crate::addresses::{client_address, peer_address};
 use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, now_ms, renew_streams};
-use crate::backup::layout::{Layout, Size, space_needed};
-use crate::backup::parts::{PartNumber, RestorePart, Survey, Task};
 use crate::backup::point_in_time::{UntimedCut, first_piece, load_rows, next_piece, rewind, rewind_control};
+use crate::backup::restore_layout::{Layout, Size, space_needed};
+use crate::backup::restore_parts::{PartNumber, RestorePart, Survey, Task};
 use crate::backup::{empty_partition, older_settings};
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};
@@ -748,7 +748,7 @@ fn take_control(files: &[PathBuf]) -> Result<ControlState, NodeError> {
     Ok(state)
 }
 
-/// Restores the control group for the nodes of `layout`. `settings` replace the backup's rows of these settings. Only the
+/// Restores the control group for the nodes of `restore_layout`. `settings` replace the backup's rows of these settings. Only the
 /// restored partitions stay placed, so that the hub creates the others again.
 fn put_back_control(
     storage: &Storage,

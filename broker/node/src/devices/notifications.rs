@@ -262,7 +262,7 @@ impl NodeDevices {
             let appended = partition.append(batch.clone()).await;
             if appended.as_ref().is_ok_and(|appended| !appended.duplicate) {
                 self.connections.disconnects().note_batch(&batch, &events);
-                super::commands::report_outcomes(&batch, &events);
+                super::cloud_to_device::report_outcomes(&batch, &events);
             }
             match appended {
                 Ok(_) if partition.device_head().outbox_done >= end => return,

@@ -38,7 +38,7 @@ impl NodeDevices {
     ) -> Result<DeviceAnswer, HubError> {
         let hosted = self.hosted(partition)?;
         self.follow_level(&hosted, &request).await?;
-        super::commands::limit_lifetimes(self, &mut request);
+        super::cloud_to_device::limit_lifetimes(self, &mut request);
         match request {
             Request::Change(command) => self.change_and_revoke(&hosted, command).await,
             Request::Connect(connect) => self.connect(&hosted, connect).await,

@@ -98,13 +98,14 @@ async fn the_leader_shortens_the_messages_of_all_senders() {
     let items = vec![BulkItem { op: Some(send) }];
     let mut of_function =
         Request::Commit(Commit { changes: Bulk { ops: items.clone() }, ..Commit::default() });
-    commands::limit_lifetimes(&*leader, &mut of_function);
+    cloud_to_device::limit_lifetimes(&*leader, &mut of_function);
     let Request::Commit(of_function) = of_function else { panic!() };
     let of_run =
         RunCommit { turns: vec![Turn { changes: items, ..Turn::default() }], ..RunCommit::default() };
-    for items in
-        [&of_function.changes.ops, &commands::with_limited_lifetimes(&*leader, &of_run).turns[0].changes]
-    {
+    for items in [
+        &of_function.changes.ops,
+        &cloud_to_device::with_limited_lifetimes(&*leader, &of_run).turns[0].changes,
+    ] {
         let Some(Op::SendCommand(send)) = &items[0].op else { panic!() };
         assert_eq!(days_of(&send.command), 30);
     }

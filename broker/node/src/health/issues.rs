@@ -20,7 +20,7 @@ use fleetline_telemetry::definitions::DEFINITIONS;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::backup::{last_backup, resume};
+use crate::backup::{last_backup, resume_outbound};
 use crate::control_group::Control;
 use crate::devices::login_limit::DEFERRED_LOGINS;
 use crate::health::lost_data;
@@ -208,7 +208,7 @@ impl Health {
         found.extend(crate::health::redundancy::findings(&self.control.view(), metadata, &partitions));
         found.extend(self.lease.finding());
         found.extend(self.spare_keeper.finding(self.driver.node()));
-        found.extend(resume::outbound_finding(&self.control));
+        found.extend(resume_outbound::outbound_finding(&self.control));
         found.extend(self.services.get().into_iter().flat_map(|issues| issues()).map(of_service));
 
         self.record_gauges();

@@ -1,6 +1,6 @@
 //! Reports why nodes don't lead: a stalled or full disk, a cut link, or maintenance.
 //!
-//! `issues` and `readiness` call this module. `placement/conditions` does the measuring.
+//! `issues` and `readiness` call this module. `placement/node_conditions` does the measuring.
 //!
 //! Invariant: a disk makes a node unready only if most nodes have better disks. Otherwise load balancers would have no node left.
 

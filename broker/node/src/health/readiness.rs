@@ -28,7 +28,7 @@ use crate::health::catch_up::{CatchUp, is_reachable, reaches_majority};
 use crate::health::leadership;
 use crate::membership::advertised_address::AdvertisedAddress;
 use crate::membership::membership_check::MembershipCheck;
-use crate::placement::conditions::NodeConditions;
+use crate::placement::node_conditions::NodeConditions;
 use crate::two_hubs::TwoHubs;
 
 /// The shortest and the longest pause between two attempts to catch up.

@@ -15,7 +15,7 @@ use fleetline_native::model::{CertifyReply, CertifyRequest, Report};
 use fleetline_types::GroupId;
 use serde_json::Value;
 
-use crate::backup::{last_backup, resume};
+use crate::backup::{last_backup, resume_outbound};
 use crate::control_group::Control;
 use crate::error::internal;
 use crate::health::issues::Health;
@@ -79,7 +79,7 @@ impl Admin {
                 self.apply(ControlCommand::RaiseFeatureLevel { to }).await
             }
             ClusterChange::Resume => {
-                resume::resume_outbound(&self.control).await?;
+                resume_outbound::resume_outbound(&self.control).await?;
                 self.readiness.two_hubs.end_probation().await.map_err(internal)
             }
             ClusterChange::Expel(node) => {

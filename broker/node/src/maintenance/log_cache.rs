@@ -9,7 +9,7 @@ use std::time::Duration;
 use fleetline_log::{NodeLog, SegLog};
 use fleetline_types::{GroupId, LogIndex, Offset};
 
-use crate::placement::pace::spaced_ticks;
+use crate::placement::intervals::spaced_ticks;
 use crate::replicas::LocalReplicas;
 
 /// An entry stays cached for at least this long, so that it is replicated and applied from memory.

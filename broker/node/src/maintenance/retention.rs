@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::control_group::Control;
-use crate::placement::pace::ticks;
+use crate::placement::intervals::ticks;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
 use crate::settings_lease::retention_poll::RetentionSettings;

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::peer_operation;
-use crate::placement::conditions::NodeConditions;
+use crate::placement::node_conditions::NodeConditions;
 
 /// How long a peer tries to connect to the asking node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,7 +44,7 @@ pub(crate) struct AdvertisedAddress {
 }
 
 impl AdvertisedAddress {
-    /// Asks the peers repeatedly, until all that answer reach this node at `address`. While an IP address is wrong, `conditions`
+    /// Asks the peers repeatedly, until all that answer reach this node at `address`. While an IP address is wrong, `node_conditions`
     /// lets other nodes lead.
     pub(crate) async fn check(
         self: Arc<Self>,

@@ -19,7 +19,7 @@ use fleetline_types::{GroupId, NodeId, PartitionId};
 use tokio::time::{sleep, timeout};
 
 use crate::control_group::Control;
-use crate::placement::conditions::NodeConditions;
+use crate::placement::node_conditions::NodeConditions;
 
 /// How long a node may take to answer a probe. A node that is wrongly considered dead loses its replicas.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -22,7 +22,7 @@ use rustls::pki_types::pem::PemObject;
 use tokio::time::timeout;
 
 use super::reachability::is_only_local;
-use super::staggered::{at_any_address, first_success, resolve};
+use super::staggered_attempts::{at_any_address, first_success, resolve};
 use crate::addresses::{client_address, peer_address};
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};

@@ -20,7 +20,7 @@ use fleetline_types::NodeId;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::staggered::{at_any_address, resolve};
+use super::staggered_attempts::{at_any_address, resolve};
 use crate::addresses::{host_of, name_in_logs};
 use crate::pki::certificates::Certificates;
 use crate::storage::data_dir::{DataDir, Identity};

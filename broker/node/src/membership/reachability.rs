@@ -11,7 +11,7 @@ use futures::future::join_all;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::staggered::resolve;
+use super::staggered_attempts::resolve;
 use crate::addresses::peer_address;
 use crate::error::NodeError;
 

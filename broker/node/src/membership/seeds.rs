@@ -36,7 +36,7 @@ use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use tokio::time::{sleep, timeout};
 
 use super::reachability::check_reachable;
-use super::staggered::{at_any_address, resolve};
+use super::staggered_attempts::{at_any_address, resolve};
 use crate::addresses::certificate_hosts;
 use crate::error::NodeError;
 use crate::pki::ca_rotation::Authorities;

@@ -1,4 +1,4 @@
-//! Measures the condition of this node's disk: how long syncs take, and how much space it has. `conditions` shares the result.
+//! Measures the condition of this node's disk: how long syncs take, and how much space it has. `node_conditions` shares the result.
 //!
 //! A write that waits for the stalled state store counts like a pending sync, because it delays the same requests.
 //!
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::placement::space::{SpaceMeter, SpaceReport};
+use crate::placement::disk_space::{SpaceMeter, SpaceReport};
 use crate::runtime_delay::RuntimeDelay;
 
 const TICK: Duration = Duration::from_millis(250);

@@ -14,8 +14,8 @@ use fleetline_types::{Feature, GroupId, NodeId};
 use tokio::time::Instant;
 
 use crate::control_group::Control;
-use crate::placement::conditions::NodeConditions;
-use crate::placement::pace::{Pace, ticks};
+use crate::placement::intervals::{Pace, ticks};
+use crate::placement::node_conditions::NodeConditions;
 use crate::placement::reconcile::{Reconciler, alive};
 
 /// The maximum number of concurrent placement changes: normally, and while partitions are small, as when a new hub gets its

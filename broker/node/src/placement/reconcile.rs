@@ -24,10 +24,10 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::control_group::Control;
-use crate::placement::conditions::NodeConditions;
+use crate::placement::intervals::{Pace, ticks};
 use crate::placement::leader_transfer::LeaderTransfers;
 use crate::placement::learners::Learners;
-use crate::placement::pace::{Pace, ticks};
+use crate::placement::node_conditions::NodeConditions;
 use crate::replicas::LocalReplicas;
 
 /// How long a peer may take to answer a probe. A frozen peer delays the loop by this much.

@@ -18,9 +18,9 @@ use fleetline_types::{GroupId, NodeId, Term};
 use futures::future::join_all;
 
 use crate::control_group::Control;
-use crate::placement::conditions::NodeConditions;
+use crate::placement::intervals::ticks;
 use crate::placement::leader_transfer::LeaderTransfers;
-use crate::placement::pace::ticks;
+use crate::placement::node_conditions::NodeConditions;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use crate::error::NodeError;
 use crate::memory::sizes::Sizes;
 use crate::pki::certificates::Certificates;
-use crate::two_hubs::gate::Gate;
+use crate::two_hubs::refuse_clients::Gate;
 use crate::wiring::listeners::{AMQP_PORT, Listeners};
 use crate::wiring::mqtt_quic::MqttQuic;
 

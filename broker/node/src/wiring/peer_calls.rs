@@ -18,7 +18,7 @@ use crate::hub::forwarding::ForwardingHub;
 use crate::membership::membership_check::MembershipCheck;
 use crate::membership::{advertised_address, peer_contact};
 use crate::peer_operation;
-use crate::placement::conditions::NodeConditions;
+use crate::placement::node_conditions::NodeConditions;
 use crate::recovery::online::plan;
 use crate::repair::replica_comparison::ReplicaComparison;
 use crate::replicas::LocalReplicas;

@@ -34,7 +34,7 @@ use crate::node::Node;
 use crate::services::{Kinds, NodeServices, ServiceParts};
 use crate::storage::ca_export;
 use crate::storage::data_dir::FrontPorts;
-use crate::two_hubs::gate::GatedHub;
+use crate::two_hubs::refuse_clients::GatedHub;
 use crate::wiring::development_http::DevelopmentHttp;
 use crate::wiring::development_setup;
 use crate::wiring::frontends::{FrontendParts, Frontends};

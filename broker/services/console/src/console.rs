@@ -14,11 +14,11 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::status::{Counts, classify_findings, findings};
 use crate::error;
-use crate::failures::Failures;
-use crate::feed::Feed;
 use crate::limits::{CODES_MAX, SCANS_MAX};
 use crate::live::{FeedScope, FunctionsView, Live, Meters, OtherFeeds};
+use crate::live_feed::Feed;
 use crate::reply::content_policy;
+use crate::sign_in_throttle::Failures;
 
 /// The dependencies of a console.
 pub struct ConsoleParts {

@@ -29,12 +29,12 @@ mod assets;
 mod compat;
 mod console;
 mod error;
-mod failures;
-mod feed;
 pub mod limits;
 pub mod live;
+mod live_feed;
 mod reply;
 mod routes;
+mod sign_in_throttle;
 
 pub use assets::Asset;
 pub use compat::{Call, sign_in_token, sign_in_url};

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 ///
 /// The page connects with the public SignalR client. Targets that it listens to:
 ///
-/// - `tick`, `positions`, `records`: by the console's feed (the crate's `feed` module says what is in them);
+/// - `tick`, `positions`, `records`: by the console's feed (the crate's `live_feed` module says what is in them);
 /// - `alarm`: by functions, one argument `{device, text, value?, level?, at?}`; `level` is `info`,
 ///   `warning` (default) or `critical`, `at` milliseconds since 1970. The node also stores it as an alarm of the device.
 pub trait Live: Send + Sync + 'static {

@@ -1,9 +1,9 @@
 //! The REST API of routing. Routes and endpoints themselves are changed as the hub setting `routing`.
 
-mod control;
 mod dead_letters;
+mod endpoint_control;
+mod route_test;
 mod status;
-mod trial;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use fleetline_types::Feature;
 use fleetline_types::utc::format_time;
 use serde::de::DeserializeOwned;
 
-use crate::active::ActiveEndpoint;
+use crate::active_endpoint::ActiveEndpoint;
 use crate::outbox::Outbox;
 use crate::owner_name::split_name;
 use crate::service::{Delivery, WAKE};
@@ -58,17 +58,17 @@ impl RestApi for Delivery {
                 "Deliver stored messages again",
             )
             .audited(Kind::Hub, "replay endpoint"),
-            |delivery, request| Box::pin(control::replay(delivery, request)),
+            |delivery, request| Box::pin(endpoint_control::replay(delivery, request)),
         ),
         Endpoint(
             Route::new("POST /hub/routing/endpoints/{name}/pause", Action::WriteRoutes, "Pause an endpoint")
                 .audited(Kind::Hub, "pause endpoint"),
-            |delivery, request| Box::pin(control::pause(delivery, request)),
+            |delivery, request| Box::pin(endpoint_control::pause(delivery, request)),
         ),
         Endpoint(
             Route::new("POST /routing/endpoints/{name}/resume", Action::WriteRoutes, "Resume an endpoint")
                 .audited(Kind::Hub, "resume endpoint"),
-            |delivery, request| Box::pin(control::resume(delivery, request)),
+            |delivery, request| Box::pin(endpoint_control::resume(delivery, request)),
         ),
         Endpoint(
             Route::new(
@@ -77,7 +77,7 @@ impl RestApi for Delivery {
                 "Make failing messages dead letters",
             )
             .audited(Kind::Hub, "skip messages of endpoint"),
-            |delivery, request| Box::pin(control::skip(delivery, request)),
+            |delivery, request| Box::pin(endpoint_control::skip(delivery, request)),
         ),
         Endpoint(
             Route::checked_by_handler(
@@ -86,7 +86,7 @@ impl RestApi for Delivery {
                 "Validate a webhook",
             )
             .audited(Kind::Hub, "validate endpoint"),
-            |delivery, request| Box::pin(control::validate(delivery, request)),
+            |delivery, request| Box::pin(endpoint_control::validate(delivery, request)),
         ),
         Endpoint(
             Route::new(
@@ -120,7 +120,7 @@ impl RestApi for Delivery {
         ),
         Endpoint(
             Route::new("POST /routing/test", Action::TestRoutes, "Test routes on stored messages"),
-            |delivery, request| Box::pin(trial::on_stored_messages(delivery, request)),
+            |delivery, request| Box::pin(route_test::on_stored_messages(delivery, request)),
         ),
         Endpoint(
             Route::new(
@@ -128,11 +128,11 @@ impl RestApi for Delivery {
                 Action::ReadRoutes,
                 "Find the routes that match a message",
             ),
-            |delivery, request| Box::pin(trial::all_routes(delivery, request)),
+            |delivery, request| Box::pin(route_test::all_routes(delivery, request)),
         ),
         Endpoint(
             Route::new("POST /routing/routes/$testnew", Action::ReadRoutes, "Test a new route on a message"),
-            |delivery, request| Box::pin(trial::new_route(delivery, request)),
+            |delivery, request| Box::pin(route_test::new_route(delivery, request)),
         ),
         Endpoint(
             Route::new(
@@ -181,7 +181,7 @@ impl RestApi for ResourceManager {
                 Action::ReadRoutes,
                 "Find the routes that match a message",
             ),
-            |manager, request| Box::pin(trial::all_routes(manager.0.clone(), request)),
+            |manager, request| Box::pin(route_test::all_routes(manager.0.clone(), request)),
         ),
         Endpoint(
             Route::new(
@@ -189,7 +189,7 @@ impl RestApi for ResourceManager {
                 Action::ReadRoutes,
                 "Test a new route on a message",
             ),
-            |manager, request| Box::pin(trial::new_route(manager.0.clone(), request)),
+            |manager, request| Box::pin(route_test::new_route(manager.0.clone(), request)),
         ),
         Endpoint(
             Route::new(

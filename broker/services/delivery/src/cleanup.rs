@@ -15,8 +15,8 @@ use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{PartitionId, Term};
 
-use crate::budget::RETRY;
 use crate::documents::DOCUMENTS;
+use crate::failure_budget::RETRY;
 use crate::owner_kind::OwnerKind;
 use crate::owner_name::split_name;
 use crate::partitions::{GROUP_PREFIX, group_name};

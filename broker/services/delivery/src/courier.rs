@@ -28,20 +28,20 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::budget::{self, RETRY};
+use crate::call_limits::Outlet;
 use crate::failure::{Failure, Unfit};
+use crate::failure_budget::{self, RETRY};
 use crate::outbox::Outbox;
-use crate::outlet::Outlet;
 use crate::owner::{Outputs, Owner};
 use crate::owner_name::needs_level;
 use crate::parked::{Parking, Sorted, WhenFull, sender_of};
 use crate::progress::PartitionProgress;
+use crate::route_matching::SELECTION_OUTPUTS_MAX;
 use crate::scheduler::Scheduler;
 use crate::scheduler::dispatch::{Dispatch, Source, Stop};
+use crate::scheduler::failure_probe;
 use crate::scheduler::lane::Lane;
 use crate::scheduler::lookahead::{Lookahead, SUSPECT_FAILURES};
-use crate::scheduler::witness;
-use crate::selection::SELECTION_OUTPUTS_MAX;
 
 /// The fewest outputs that a step selects, if the page has them.
 const SELECTION_OUTPUTS_MIN: usize = 256;
@@ -592,7 +592,7 @@ impl Courier {
             let (lookahead, wakeups) = (self.lookahead(), self.outbox.wakeups.subscribe());
             self.search.spawn(async move {
                 sleep(delay).await;
-                witness::search(&lookahead, failing, wakeups).await
+                failure_probe::search(&lookahead, failing, wakeups).await
             });
         }
     }
@@ -691,7 +691,7 @@ impl Courier {
         {
             return Wait::Nothing;
         }
-        let pause = budget::pause(&mut self.streak.retry, failure.retry_after());
+        let pause = failure_budget::pause(&mut self.streak.retry, failure.retry_after());
         self.outbox.progress.gate.stopped(pause, failure).map_or(Wait::Nothing, Wait::Time)
     }
 }

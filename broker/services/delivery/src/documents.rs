@@ -2,10 +2,10 @@
 
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 
-use crate::births::{losses, stored as births};
 use crate::endpoints::webhook::handshake::VALIDATIONS;
 use crate::endpoints::{copied, files};
-use crate::history::index;
+use crate::route_versions::index;
+use crate::sparkplug_births::{losses, stored as births};
 use crate::{handover, parked};
 
 /// The kinds of documents that routing stores. Below `route/`, each key starts with the name of its endpoint, and the documents

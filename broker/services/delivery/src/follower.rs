@@ -19,18 +19,18 @@ use fleetline_runtime::retry::Retry;
 use fleetline_types::{Offset, PartitionId, Term};
 use tokio::time::{Instant, sleep};
 
-use crate::active::{ActiveEndpoint, Pipeline, Plan, Target};
+use crate::active_endpoint::{ActiveEndpoint, Pipeline, Plan, Target};
 use crate::courier::{Courier, Turn, Wait};
 use crate::destination::OwnFollower;
 use crate::failure::Failure;
 use crate::handover::HandoverStore;
-use crate::history::reader::Reader;
 use crate::owner::Outputs;
 use crate::parked::takeover::take_over;
 use crate::partitions::group_name;
 use crate::progress::PartitionProgress;
+use crate::route_matching::Selector;
 use crate::route_owner::RouteOwner;
-use crate::selection::Selector;
+use crate::route_versions::reader::Reader;
 use crate::source::Source;
 
 const READ_BYTES: u64 = 1 << 20;

@@ -15,32 +15,30 @@
 //! 3. A follower holds no records while it waits for a failing endpoint.
 //! 4. A sender's messages wait apart from the others only after the destination has refused one of them, or has accepted a
 //!    message of another sender. A message is set aside only after a later message was accepted.
-//! 5. All endpoints evaluate a record with the same routes (`history`), the same twin and the same Sparkplug birth
-//!    message (`births`), however late they read it.
+//! 5. All endpoints evaluate a record with the same routes (`route_versions`), the same twin and the same Sparkplug birth
+//!    message (`sparkplug_births`), however late they read it.
 //! 6. The result of a window is an output of its sender's first message in that window, and is recomputed from the log
 //!    (`window_scan`). So windows have no stored state, and the other invariants hold for their results.
 //!
 //! Not here: the setting `routing`, and the evaluation of routes (`protocol/routes`).
 #![deny(missing_docs)]
 
-mod active;
+mod active_endpoint;
 mod api;
-mod births;
-mod budget;
+mod call_limits;
 mod cleanup;
 mod courier;
 mod destination;
 mod documents;
+mod endpoint_backoff;
 mod endpoints;
 mod failure;
+mod failure_budget;
 mod follower;
-mod gate;
 mod guarded_write;
 mod handover;
-mod history;
-mod issues;
+mod health_issues;
 mod outbox;
-mod outlet;
 mod owner;
 mod owner_kind;
 mod owner_name;
@@ -49,11 +47,13 @@ mod partitions;
 mod pause;
 mod progress;
 mod records;
+mod route_matching;
 mod route_owner;
+mod route_versions;
 mod scheduler;
-mod selection;
 mod service;
 mod source;
+mod sparkplug_births;
 #[cfg(test)]
 mod testkit;
 #[cfg(test)]
@@ -66,11 +66,11 @@ mod window_scan;
 pub mod owners {
     pub use fleetline_routes::{Message, Origin, Output};
 
+    pub use crate::call_limits::Outlet;
     pub use crate::courier::{Courier, ParkedMessages, Turn, Wait};
     pub use crate::destination::{Batch, Destination, Limits};
     pub use crate::failure::{Failure, Unfit};
     pub use crate::outbox::Outbox;
-    pub use crate::outlet::Outlet;
     pub use crate::owner::{Outputs, Owner, SendersBefore};
     pub use crate::owner_kind::{OwnerKind, OwnerNames};
 }

@@ -6,9 +6,9 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::Account;
 use tokio::sync::watch;
 
+use crate::call_limits::Outlet;
 use crate::destination::Destination;
 use crate::failure::Failure;
-use crate::outlet::Outlet;
 use crate::progress::Progress;
 
 /// The memory for the deliveries of all endpoints on one node.

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
 use crate::parked::backlog;
 use crate::progress::{Progress, Report};
-use crate::{issues, parked};
+use crate::{health_issues, parked};
 
 /// The owners of one kind that exist. The documents of any other owner of that kind are deleted.
 pub struct OwnerNames {
@@ -127,7 +127,7 @@ impl OwnerKind {
         self.outboxes.lock().retain(|name, outbox| {
             let is_kept = names.contains(name) || Arc::strong_count(outbox) > 1;
             if !is_kept {
-                issues::set_gauges(outbox.name(), &Report::default(), self.devices.now_ms());
+                health_issues::set_gauges(outbox.name(), &Report::default(), self.devices.now_ms());
             }
             is_kept
         });

@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::index::{Cursor, PARKED_MAX, Queue, Room};
 pub(crate) use self::store::{Change, Parking, Sorted, WhenFull, delete_all};
-use crate::budget::{self, RETRY};
 use crate::failure::{Failure, printable};
+use crate::failure_budget::{self, RETRY};
 
 const CODEC: Codec<Parked> = Codec::json();
 /// The key is `<owner>/<offset>-<index>`, with leading zeros.
@@ -146,8 +146,8 @@ impl Parked {
     /// Records a failed attempt, and schedules the next attempt.
     pub(crate) fn retry(&mut self, failure: &Failure, now_ms: u64) {
         let mut retry = RETRY;
-        let pauses =
-            (0..=self.retries.min(GROWING_RETRIES)).map(|_| budget::pause(&mut retry, failure.retry_after()));
+        let pauses = (0..=self.retries.min(GROWING_RETRIES))
+            .map(|_| failure_budget::pause(&mut retry, failure.retry_after()));
         self.next_attempt_ms = Some(now_ms + pauses.max().unwrap_or_default().as_millis() as u64);
         self.fail(&failure.reason(), now_ms);
         self.retries += 1;

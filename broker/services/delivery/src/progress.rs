@@ -17,9 +17,9 @@ use metrics::{Counter, Histogram, counter, histogram};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::endpoint_backoff::Gate;
 use crate::failure::{Failure, printable};
-use crate::gate::Gate;
-use crate::selection::Selection;
+use crate::route_matching::Selection;
 
 /// An endpoint that has failed for this long is unhealthy.
 const UNHEALTHY_AFTER_MS: u64 = 10_000;

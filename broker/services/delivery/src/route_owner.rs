@@ -11,13 +11,13 @@ use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId, Term};
 use tokio::time::sleep;
 
-use crate::active::{ActiveEndpoint, Target};
+use crate::active_endpoint::{ActiveEndpoint, Target};
+use crate::call_limits::Outlet;
 use crate::failure::Failure;
-use crate::history::reader::Reader;
-use crate::outlet::Outlet;
 use crate::owner::{Outputs, Owner};
 use crate::partitions::group_name;
-use crate::selection::{Selection, Selector};
+use crate::route_matching::{Selection, Selector};
+use crate::route_versions::reader::Reader;
 
 /// The outputs stay in memory during a call of the destination, so pages are small.
 const READ_BYTES: u64 = 64 << 10;

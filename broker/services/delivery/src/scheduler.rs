@@ -2,9 +2,9 @@
 //!
 //! A waiting sender is a cursor into the log (`cursors`). While it fails or is slow, its messages are copied into a queue of
 //! documents, where they outlast retention and operators can list them (`queues`). The queue is sent before the cursor. Both go
-//! through `dispatch`, as the follower's messages do, and retries share the endpoint's `budget`.
+//! through `dispatch`, as the follower's messages do, and retries share the endpoint's `failure_budget`.
 //!
-//! `budget`, `lane` and `schedule` make the decisions, and do no I/O.
+//! `failure_budget`, `lane` and `schedule` make the decisions, and do no I/O.
 //!
 //! Invariants:
 //! 1. A document is deleted and a cursor is moved after the delivery. A destination that stores positions recognizes a repetition.
@@ -13,11 +13,11 @@
 
 mod cursors;
 pub(crate) mod dispatch;
+pub(crate) mod failure_probe;
 pub(crate) mod lane;
 pub(crate) mod lookahead;
 mod queues;
 pub(crate) mod schedule;
-pub(crate) mod witness;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ use tokio::time::{sleep, timeout};
 
 use self::cursors::Round;
 use self::schedule::Schedule;
+use crate::call_limits::Outlet;
 use crate::failure::Failure;
-use crate::outlet::Outlet;
 use crate::owner::Owner;
 use crate::parked::{Cursor, Parking, Queue};
 

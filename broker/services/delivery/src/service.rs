@@ -25,16 +25,16 @@ use metrics::gauge;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use crate::active::{ActiveEndpoint, Opener};
+use crate::active_endpoint::{ActiveEndpoint, Opener};
 use crate::api::ResourceManager;
 use crate::destination::{Context, DeliveryOptions};
-use crate::history::History;
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
 use crate::owner_kind::OwnerKind;
 use crate::owner_name::split_name;
 use crate::parked::PARKED_MAX;
 use crate::progress::{Progress, Report};
-use crate::{cleanup, endpoints, follower, issues, partitions};
+use crate::route_versions::History;
+use crate::{cleanup, endpoints, follower, health_issues, partitions};
 
 /// Asks a node for its report of each endpoint.
 pub(crate) const REPORTS: Method<(), BTreeMap<String, Report>> =
@@ -188,7 +188,7 @@ impl Delivery {
         endpoints.retain(|name, _| {
             let exists = routing.endpoints.contains_key(name);
             if !exists {
-                issues::set_gauges(name, &Report::default(), self.devices.now_ms());
+                health_issues::set_gauges(name, &Report::default(), self.devices.now_ms());
             }
             exists
         });
@@ -224,7 +224,7 @@ impl Delivery {
     async fn reports(&self) -> BTreeMap<String, Report> {
         let outboxes = self.outboxes();
         let followed: Vec<_> = outboxes.iter().flat_map(|outbox| outbox.progress.partitions()).collect();
-        issues::measure(&*self.cluster, &followed).await;
+        health_issues::measure(&*self.cluster, &followed).await;
         outboxes.iter().map(|outbox| (outbox.name().to_owned(), outbox.progress.report())).collect()
     }
 
@@ -306,7 +306,7 @@ impl Delivery {
         loop {
             let mut most_parked = 0;
             for (name, report) in self.reports().await {
-                issues::set_gauges(&name, &report, self.devices.now_ms());
+                health_issues::set_gauges(&name, &report, self.devices.now_ms());
                 let parked =
                     report.partitions.values().map(|partition| partition.retrying + partition.dead_letters);
                 most_parked = parked.fold(most_parked, u64::max);
@@ -315,7 +315,7 @@ impl Delivery {
             gauge!("fleetline_routing_parked_messages_max").set(PARKED_MAX as f64);
             gauge!("fleetline_routing_memory_bytes").set(self.memory.used() as f64);
             gauge!("fleetline_routing_memory_bytes_max").set(self.memory.limit() as f64);
-            let full_streams = issues::full_streams(&*self.cluster).await;
+            let full_streams = health_issues::full_streams(&*self.cluster).await;
             *self.full_streams.lock() = full_streams;
             tokio::time::sleep(MONITOR_INTERVAL).await;
         }
@@ -347,7 +347,7 @@ impl Service for Delivery {
         found.extend(self.birth_outages.issues());
         for outbox in self.outboxes() {
             found.extend(outbox.progress.outages.issues());
-            found.extend(issues::of_endpoint(
+            found.extend(health_issues::of_endpoint(
                 outbox.name(),
                 &outbox.progress.report(),
                 settings.streams(),
@@ -356,15 +356,15 @@ impl Service for Delivery {
         }
         for endpoint in &endpoints {
             if endpoint.is_paused_by_operator() {
-                found.push(issues::paused_by_operator(&endpoint.name));
+                found.push(health_issues::paused_by_operator(&endpoint.name));
             }
         }
         let paused = endpoints.iter().filter(|endpoint| endpoint.is_paused_by_restore());
         let paused: Vec<&str> = paused.map(|endpoint| &*endpoint.name).collect();
         if !paused.is_empty() {
-            found.push(issues::paused(&paused));
+            found.push(health_issues::paused(&paused));
         }
-        found.extend(self.full_streams.lock().iter().map(|name| issues::stream_full(name)));
+        found.extend(self.full_streams.lock().iter().map(|name| health_issues::stream_full(name)));
         found
     }
 }

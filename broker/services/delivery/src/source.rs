@@ -9,10 +9,10 @@ use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId};
 use tokio::time::sleep;
 
-use crate::history::reader::Reader;
 use crate::parked::{Parking, WhenFull};
 use crate::progress::PartitionProgress;
-use crate::selection::{Selection, Selector};
+use crate::route_matching::{Selection, Selector};
+use crate::route_versions::reader::Reader;
 
 /// A partition with the routes of one endpoint.
 #[derive(Clone)]

@@ -33,7 +33,7 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
-use crate::active::Opener;
+use crate::active_endpoint::Opener;
 use crate::destination::{Batch, Context};
 use crate::owner_kind::{OwnerKind, OwnerNames};
 use crate::{Delivery, DeliveryOptions};

@@ -7,7 +7,7 @@
 //! 1. The range depends only on the log and the history, so every leader finds the same groups with the same first messages.
 //! 2. A window that may lack records has no results. Its other records count as lost.
 //!
-//! Not here: the aggregates (`protocol/routes`), and turning results into outputs (`selection`).
+//! Not here: the aggregates (`protocol/routes`), and turning results into outputs (`route_matching`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use tokio::time::Instant;
 
-use crate::births::BirthSource;
-use crate::history::reader::{Reader, Span};
 use crate::records::{messages_of, turn_for};
+use crate::route_versions::reader::{Reader, Span};
+use crate::sparkplug_births::BirthSource;
 use crate::window_cache::{Pass, Windows};
 
 /// Without a later record, a window closes this long after its end. Records that are being committed arrive meanwhile.

@@ -24,7 +24,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::fleet::Fleet;
-use crate::pass::commit_guarded;
+use crate::partition_pass::commit_guarded;
 
 /// The head of each catalog, by its kind.
 pub(crate) const HEADS: Table<Head> = Table::new("fleet/catalog/", Codec::json());

@@ -2,23 +2,23 @@
 
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 
-use crate::{catalog, configurations, firmware, jobs, pass};
+use crate::{catalog, configurations, firmware, jobs, partition_pass};
 
 /// The kinds of documents that the services of this crate store.
 pub const DOCUMENTS: &[DocumentKind] = &[
     catalog::HEADS.after_restore(AfterRestore::Keep),
     // Partitions are restored to different moments, so a pass that is still wanted must run again in full.
-    pass::POSITIONS.after_restore(AfterRestore::Delete),
+    partition_pass::POSITIONS.after_restore(AfterRestore::Delete),
     configurations::CONFIGURATIONS.after_restore(AfterRestore::Keep),
     // The repeated passes correct the devices that wait here.
     configurations::DELAYED.after_restore(AfterRestore::Delete),
     // A job records its era, and is cancelled in a later era.
     jobs::JOBS.after_restore(AfterRestore::Keep),
-    firmware::model::UPDATES.after_restore(AfterRestore::Keep),
+    firmware::stored_forms::UPDATES.after_restore(AfterRestore::Keep),
     // A rollout records its era, and is paused in a later era.
-    firmware::model::ROLLOUTS.after_restore(AfterRestore::Keep),
-    firmware::model::ROLLOUT_IDS.after_restore(AfterRestore::Keep),
-    crate::transfer::JOBS.after_restore(AfterRestore::Keep),
+    firmware::stored_forms::ROLLOUTS.after_restore(AfterRestore::Keep),
+    firmware::stored_forms::ROLLOUT_IDS.after_restore(AfterRestore::Keep),
+    crate::import_export::JOBS.after_restore(AfterRestore::Keep),
 ];
 
 #[cfg(test)]
@@ -48,13 +48,13 @@ mod tests {
             "config" => rewrite(configurations::CONFIGURATIONS, key, stored),
             "delayed" => rewrite(configurations::DELAYED, key, stored),
             "job" => rewrite(jobs::JOBS, key, stored),
-            "update" => rewrite(firmware::model::UPDATES, key, stored),
-            "rollout" => rewrite(firmware::model::ROLLOUTS, key, stored),
-            "rollout-id" => rewrite(firmware::model::ROLLOUT_IDS, key, stored),
-            "transfer" => rewrite(crate::transfer::JOBS, key, stored),
+            "update" => rewrite(firmware::stored_forms::UPDATES, key, stored),
+            "rollout" => rewrite(firmware::stored_forms::ROLLOUTS, key, stored),
+            "rollout-id" => rewrite(firmware::stored_forms::ROLLOUT_IDS, key, stored),
+            "transfer" => rewrite(crate::import_export::JOBS, key, stored),
             "pass" => {
-                let position = Codec::<pass::Position>::protobuf().decode(bytes.clone()).unwrap();
-                pass::POSITIONS.operation(key, Condition::any(), Some(&position))
+                let position = Codec::<partition_pass::Position>::protobuf().decode(bytes.clone()).unwrap();
+                partition_pass::POSITIONS.operation(key, Condition::any(), Some(&position))
             }
             _ => panic!("{name} belongs to no table"),
         };

@@ -4,7 +4,7 @@
 //! updates ──► files, copies          an upload is stored on two nodes, and then enters the catalog
 //! rollouts ──► catalog ─┬► coordinator    on the catalog's leader: counts, stops, opens the next stage
 //!                       └► partition      on each partition's leader: offers, withdraws, evaluates
-//! device ◄── desired.update ── twin ◄── reported.update ── device       directly, or through `ddi`
+//! device ◄── desired.update ── twin ◄── reported.update ── device       directly, or through `hawkbit`
 //!        ◄── downloads
 //! ```
 //!
@@ -21,16 +21,16 @@
 
 mod assignments;
 mod context;
-mod coordinator;
 mod copies;
-mod ddi;
 mod downloads;
 mod files;
-pub(crate) mod model;
+mod hawkbit;
+mod installed_version;
 mod partition;
+mod rollout_stages;
 mod rollouts;
-mod running;
 mod stop_conditions;
+pub(crate) mod stored_forms;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -58,6 +58,6 @@ fn services_of(context: &Arc<Context>) -> Vec<Arc<dyn Service>> {
         Arc::new(rollouts::Rollouts { context: context.clone() }),
         Arc::new(downloads::Downloads(context.clone())),
         Arc::new(tokens::Tokens(context.fleet.clone())),
-        Arc::new(ddi::Ddi::new(context.clone())),
+        Arc::new(hawkbit::Ddi::new(context.clone())),
     ]
 }

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::fleet::Fleet;
-use crate::pass::{RETRY, log_retry};
+use crate::partition_pass::{RETRY, log_retry};
 
 /// The paths that are always indexed.
 const BUILT_IN: [&str; 4] = ["tags.*", "modelId", "moduleId", "parentScopes"];

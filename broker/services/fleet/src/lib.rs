@@ -9,8 +9,8 @@
 //! | Module | Mechanism |
 //! |---|---|
 //! | `catalog` | the definitions of one feature, stored in one partition and copied to every node |
-//! | `pass` | a walk through a partition's devices that changes each device exactly once |
-//! | `follower` | a reader of a partition's events that reacts to the changes of single devices |
+//! | `partition_pass` | a walk through a partition's devices that changes each device exactly once |
+//! | `device_changes` | a reader of a partition's events that reacts to the changes of single devices |
 //!
 //! Invariants:
 //! 1. Apply never evaluates a condition. Leaders select devices and propose plain changes.
@@ -22,17 +22,17 @@
 
 mod catalog;
 mod configurations;
+mod device_changes;
 mod documents;
 mod firmware;
 mod fleet;
-mod follower;
+mod import_export;
 mod indexes;
 mod jobs;
-mod pass;
+mod partition_pass;
 #[cfg(test)]
 mod testkit;
 mod time_slice;
-mod transfer;
 
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ pub fn services(cluster: Arc<dyn Cluster>, firmware: Option<FirmwareOptions>) ->
     let mut services: Vec<Arc<dyn Service>> = vec![
         // `/jobs/v2/…` comes before the routes of import and export jobs.
         jobs::Jobs::new(&fleet),
-        transfer::Transfer::new(&fleet),
+        import_export::Transfer::new(&fleet),
         indexes::Indexes::new(&fleet),
         configurations::Configurations::new(&fleet),
     ];

@@ -4,7 +4,7 @@
 
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 
-use crate::bindings::state::STATE;
+use crate::bindings::keyed_state::STATE;
 use crate::deploy::group_reservations::RESERVATIONS;
 use crate::storage::CHUNKS;
 use crate::triggers::timer::TIMERS;

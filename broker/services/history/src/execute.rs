@@ -15,7 +15,6 @@ use fleetline_types::{PartitionId, TimestampMs};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::calendar::Calendar;
 use crate::extract::Extractor;
 use crate::index::catalog::Catalog;
 use crate::limits::{Limit, Limits, READING_TIME, ROWS_MAX};
@@ -27,6 +26,7 @@ use crate::replicas::Replicas;
 use crate::rows;
 use crate::subject::Subject;
 use crate::table::{Stop, Table};
+use crate::time_zone::Calendar;
 
 const TOPIC_NOTE: &str = "Messages with QoS 0 are usually not stored, so they can be missing.";
 

@@ -12,9 +12,9 @@
 //! Not here: queries across devices, and any storage of records besides the log.
 #![deny(missing_docs)]
 
-mod bucket;
-mod calendar;
+mod aggregates;
 mod csv;
+mod downsampling;
 mod execute;
 mod extract;
 mod index;
@@ -27,11 +27,11 @@ mod reader;
 mod replicas;
 mod rows;
 mod service;
-mod steps;
 mod subject;
 mod table;
 #[cfg(test)]
 mod tests;
+mod time_zone;
 
 pub use replicas::{Replica, Replicas};
 pub use service::{History, HistoryParts, TopicPartitions};

@@ -6,9 +6,9 @@ use fleetline_routes::readings::{DEVICE_TIME, Mapping, MappingOptions};
 use fleetline_routes::setting::Decode;
 use serde::{Deserialize, Serialize};
 
-use crate::calendar::Calendar;
 use crate::query::{choice, given};
 use crate::subject::Subject;
+use crate::time_zone::Calendar;
 
 /// How messages become readings, and how those are shown. An empty text is an option that isn't set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

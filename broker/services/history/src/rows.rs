@@ -14,13 +14,13 @@ use fleetline_types::{Offset, TimestampMs};
 use fleetline_values::parse_time;
 use serde_json::{Map, Value, json};
 
-use crate::bucket::{Aggregate, Bucket};
-use crate::calendar::Calendar;
+use crate::aggregates::{Aggregate, Bucket};
 use crate::csv;
 use crate::extract::Point;
 use crate::query::Query;
 use crate::reader::Record;
 use crate::subject::{Kind, Subject, system};
+use crate::time_zone::Calendar;
 
 /// A text body may be padded with this many NUL bytes. Each of them takes six bytes in JSON.
 const PADDING_BYTES_MAX: usize = 64 << 10;

@@ -5,14 +5,14 @@
 
 use std::ops::Range;
 
-use crate::calendar::Calendar;
+use crate::downsampling::Steps;
 use crate::extract::Extractor;
 use crate::limits::Limit;
 use crate::order::Order;
 use crate::query::Query;
 use crate::reader::Record;
 use crate::rows::Writer;
-use crate::steps::Steps;
+use crate::time_zone::Calendar;
 
 /// The limit that has ended a page, and what remains.
 pub(crate) struct Stop {

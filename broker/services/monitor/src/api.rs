@@ -7,8 +7,8 @@ mod alarms;
 mod health;
 mod lists;
 mod mutes;
+mod rule_test;
 mod rules;
-mod trial;
 
 use std::sync::Arc;
 
@@ -116,7 +116,7 @@ impl RestApi for Api {
                 Action::TestRoutes,
                 "Try an alarm rule on stored messages",
             ),
-            |api, request| Box::pin(async move { trial::run(&*api.cluster, &api.trials, request).await }),
+            |api, request| Box::pin(async move { rule_test::run(&*api.cluster, &api.trials, request).await }),
         ),
     ];
 

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::alarm::Alarm;
+use crate::alarm_filter::Selection;
 use crate::rules::Count;
-use crate::selection::Selection;
 use crate::topics;
 
 /// How long a monitor may take to answer.

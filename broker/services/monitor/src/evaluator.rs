@@ -9,8 +9,8 @@
 //!    and calls it again.
 
 mod device;
-mod ledger;
-mod operators;
+mod incidents;
+mod operator_actions;
 mod threshold;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use fleetline_routes::Message;
 
 use self::device::{Device, Step, TOPIC_TIME_INTERVAL_MS, key_of};
-pub(crate) use self::ledger::{Changes, Ledger};
+pub(crate) use self::incidents::{Changes, Ledger};
 use crate::alarm::{Alarm, ClearReason, Kind};
 use crate::condition::LatestValues;
 use crate::mutes::Mute;

@@ -11,20 +11,20 @@
 //! Not here: the form of alarm events (`broker/hub`), and the memory of refused logins and disconnects (`broker/runtime`).
 #![deny(missing_docs)]
 
-mod activity;
 mod alarm;
+mod alarm_filter;
 mod api;
 mod calls;
+mod clock_speed;
 mod condition;
 mod documents;
 mod evaluator;
 mod first_read;
+mod last_activity;
 mod monitor;
 mod mutes;
 mod observation;
-mod pace;
 mod rules;
-mod selection;
 mod service;
 mod sources;
 #[cfg(test)]

@@ -41,11 +41,11 @@ use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::activity::Activity;
+use crate::clock_speed::Pace;
 use crate::condition::LatestValues;
 use crate::documents::{ALARMS, HEADS, Head, head_key};
 use crate::evaluator::{Changes, Evaluator, Ledger, Limits, Shortage};
-use crate::pace::Pace;
+use crate::last_activity::Activity;
 use crate::rules::{Facts, Reach, Rules};
 use crate::sources::{self, LOOKUPS_MAX, PAGE_BYTES, Sent};
 use crate::timeline::HEARTBEAT_MS;

@@ -2,7 +2,7 @@
 //!
 //! The settings lease covers that setting, so a mute applies to every alarm that is raised after it was stored.
 //!
-//! Not here: holding the events back, and releasing them (`evaluator/ledger.rs`).
+//! Not here: holding the events back, and releasing them (`evaluator/incidents.rs`).
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;

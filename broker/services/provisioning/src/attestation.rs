@@ -15,8 +15,8 @@ use fleetline_types::Feature;
 use crate::Provisioning;
 use crate::certificates::{describe, thumbprint};
 use crate::documents::ENROLLMENTS;
+use crate::enrollment_groups::{CaGroup, Groups};
 use crate::errors::{Failure, dps_error, level_error};
-use crate::groups::{CaGroup, Groups};
 
 /// A device whose credential belongs to an enrollment.
 #[derive(Clone)]

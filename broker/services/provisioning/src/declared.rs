@@ -19,7 +19,7 @@ use crate::api::check_may_write_twins;
 use crate::documents::ENROLLMENTS;
 use crate::enrollments::{Kind, Precondition, check_fits};
 use crate::secrets::hide_tpm_keys;
-use crate::{Provisioning, groups};
+use crate::{Provisioning, enrollment_groups};
 
 pub(crate) fn resources(service: &Arc<Provisioning>) -> Vec<Arc<dyn Resources>> {
     let section = |kind| Arc::new(Declared { service: service.clone(), kind });
@@ -146,7 +146,8 @@ impl Resources for Declared {
             return Vec::new();
         }
         let mut all =
-            groups::decode(&self.service.cluster.setting(groups::SETTING).value).unwrap_or_default();
+            enrollment_groups::decode(&self.service.cluster.setting(enrollment_groups::SETTING).value)
+                .unwrap_or_default();
         let add = |id: &String| {
             let key = id.to_ascii_lowercase();
             let stored = all.remove(&key);

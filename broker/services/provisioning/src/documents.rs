@@ -178,7 +178,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::groups;
+    use crate::enrollment_groups;
 
     const ENROLLMENT: &str = concat!(
         r#"{"registrationId":"D","attestation":{"type":"symmetricKey","symmetricKey":{"primaryKey":"b2xk","secondaryKey":"dHdv"}},"#,
@@ -250,7 +250,10 @@ mod tests {
         let stored = |name: &str| sample(name).as_bytes();
         for (name, value) in [
             (PROVISIONING.name, json!(PROVISIONING.decode(stored(PROVISIONING.name)).unwrap())),
-            (groups::SETTING, json!(groups::decode(stored(groups::SETTING)).unwrap())),
+            (
+                enrollment_groups::SETTING,
+                json!(enrollment_groups::decode(stored(enrollment_groups::SETTING)).unwrap()),
+            ),
             (ISSUERS.name, json!(ISSUERS.decode(stored(ISSUERS.name)).unwrap())),
             (LINKED_HUBS.name, json!(LINKED_HUBS.decode(stored(LINKED_HUBS.name)).unwrap())),
         ] {

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use crate::Provisioning;
 use crate::certificates::thumbprint;
 use crate::documents::ENROLLMENTS;
+use crate::enrollment_groups::{self, GROUPS_MAX, Stored};
 use crate::errors::{Failure, dps_error};
-use crate::groups::{self, GROUPS_MAX, Stored};
 
 /// The enrollments in a bulk operation.
 const BULK_MAX: usize = 100;
@@ -141,8 +141,8 @@ impl Provisioning {
         change: impl Fn(Option<&Enrollment>) -> Result<Option<Enrollment>, DpsError>,
     ) -> Result<Updated<Enrollment>, DpsError> {
         self.setting_writer
-            .update(groups::SETTING, |stored| {
-                let mut all = groups::decode(stored)?;
+            .update(enrollment_groups::SETTING, |stored| {
+                let mut all = enrollment_groups::decode(stored)?;
                 let before = all.remove(key);
                 let after = change(before.as_ref())?;
                 if let Some(group) = &after {

@@ -21,17 +21,17 @@ mod allocation;
 mod api;
 mod assignment;
 mod attestation;
+mod certificate_issuance;
 mod certificates;
 mod cleanup;
 mod declared;
 mod device_api;
 mod documents;
+mod enrollment_groups;
 mod enrollments;
 mod errors;
-mod groups;
 mod in_progress;
 mod initial_twin;
-mod issuance;
 mod listing;
 mod refusals;
 mod registration;
@@ -70,7 +70,7 @@ pub struct Provisioning {
     connections: Arc<Connections>,
     validate_chain: ValidateChain,
     /// The enrollment groups, parsed once for each version of their setting.
-    groups: Mutex<Arc<groups::Groups>>,
+    groups: Mutex<Arc<enrollment_groups::Groups>>,
     /// One permit for each request of a device that is in progress.
     requests: Semaphore,
     setting_writer: settings::SettingWriter,
@@ -97,7 +97,7 @@ impl Provisioning {
             requests: Semaphore::new(registration::REQUESTS_MAX),
         });
         metrics::gauge!("fleetline_provisioning_requests_max").set(registration::REQUESTS_MAX as f64);
-        metrics::gauge!("fleetline_provisioning_groups_max").set(groups::GROUPS_MAX as f64);
+        metrics::gauge!("fleetline_provisioning_groups_max").set(enrollment_groups::GROUPS_MAX as f64);
         Router::new(ServiceId::PROVISIONING, Arc::downgrade(&service))
             .on(refusals::READ_REFUSALS, |service, _, ()| async move { Ok(service.refusals.of_this_node()) })
             .on(settings::AWAIT_SETTING, |service, _, wanted| async move {

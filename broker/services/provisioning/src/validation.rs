@@ -17,7 +17,7 @@ use crate::certificates::{self, thumbprint, to_pem};
 use crate::enrollments::Kind;
 use crate::initial_twin::check_twin;
 use crate::secrets::restore_query;
-use crate::{Provisioning, allocation, issuance};
+use crate::{Provisioning, allocation, certificate_issuance};
 
 /// The length of a key in bytes, as Azure allows it.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = fleetline_iothub::sas::KEY_BYTES_MIN..=64;
@@ -53,7 +53,7 @@ impl Provisioning {
         given.initial_twin = given.initial_twin.map(check_twin).transpose()?;
         restore_query(&mut given, stored)?;
         allocation::check(settings, &given, stored)?;
-        issuance::check(settings, &given, stored)?;
+        certificate_issuance::check(settings, &given, stored)?;
         let now = Some(self.now_text());
         given.created_date_time_utc = stored.map_or(&now, |stored| &stored.created_date_time_utc).clone();
         given.last_updated_date_time_utc = now;

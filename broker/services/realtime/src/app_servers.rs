@@ -24,11 +24,11 @@ use fleetline_types::NodeId;
 use futures::future::{Either, Ready, ready};
 use tokio::sync::oneshot;
 
+use crate::client_queue::End;
 use crate::group_listing::Listing;
 use crate::groups::Groups;
 use crate::lookup::Lookup;
 use crate::member::Member;
-use crate::outbox::End;
 use crate::peer_messages::relay::{Item, Kind, RelayAnswer, RelayBatch, outcome};
 use crate::peers::Peers;
 use crate::presence::Presence;

@@ -32,11 +32,11 @@ use fleetline_realtime_protocol::{Message, Protocol};
 use futures::future::BoxFuture;
 
 use crate::app_servers::AppServers;
+use crate::client_events::{EventPayload, Events, Reply};
+use crate::client_queue::End;
 use crate::clock::{Clock, TokenExpiry};
-use crate::events::{EventPayload, Events, Reply};
 use crate::log;
 use crate::member::Member;
-use crate::outbox::End;
 use crate::presence::{JoinFailed, Presence};
 use crate::settings::Live;
 use crate::stats::Stats;

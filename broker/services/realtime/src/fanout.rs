@@ -15,11 +15,11 @@ use fleetline_hub::memory_pool::{MemoryPool, Purpose, Reservation};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::client_queue::{End, Pushed};
 use crate::command::{Action, Command, Target};
 use crate::framed_message::Outgoing;
 use crate::limits::RealtimeLimits;
 use crate::member::Member;
-use crate::outbox::{End, Pushed};
 use crate::queue_budget::QueueBudget;
 use crate::registry::Registry;
 use crate::stats::Stats;

@@ -1,7 +1,7 @@
 //! Applies the changes of users' groups that this node has missed (P36).
 //!
 //! A change is written to the user's document, and then sent to the reachable nodes (`groups.rs`). A node that the directory
-//! leaves out must register all its keys again (`interest.rs`). After each such registration, this task compares the connections
+//! leaves out must register all its keys again (`key_registration.rs`). After each such registration, this task compares the connections
 //! of the partition's users with their documents.
 //!
 //! Invariant: a connection that has left a group of its user by itself stays out (P21).
@@ -15,8 +15,8 @@ use fleetline_hub::devices::hub::AskError;
 use fleetline_types::PartitionId;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::interest::Interest;
 use crate::key::Key;
+use crate::key_registration::Interest;
 use crate::member::Member;
 use crate::presence::Presence;
 use crate::registry::{Cause, Leave, Registry};

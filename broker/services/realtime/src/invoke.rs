@@ -12,10 +12,10 @@ use fleetline_realtime_protocol::{Arguments, Encoded, Invocation, Message, Outco
 use fleetline_types::NodeId;
 use thiserror::Error;
 
+use crate::client_queue::Pushed;
 use crate::framed_message::Outgoing;
 use crate::lookup::Lookup;
 use crate::member::Member;
-use crate::outbox::Pushed;
 use crate::peer_messages::{Answer, Ask, ClientReply, Invoke};
 use crate::peers::Peers;
 use crate::pending_invocations::NotAsked;

@@ -30,10 +30,10 @@
 //! Invariants:
 //! 1. A message is framed once per protocol, and shared by all sockets of a node. A node with a member gets it once.
 //! 2. No client can make another client wait: outboxes have limits, and a client that doesn't read is dropped
-//!    (`outbox.rs`).
+//!    (`client_queue.rs`).
 //! 3. The commands of one publishing node for one key reach each member in order, and at most once.
 //! 4. Once a client knows that its connection is open, or a group change has returned, later messages reach the member
-//!    (`interest.rs`, `directory.rs`).
+//!    (`key_registration.rs`, `key_directory.rs`).
 //! 5. Members on healthy nodes don't wait for a silent node (`peer_backlog.rs`).
 //! 6. No node has all the state. A member is known where its socket is, and the leader of a key's partition knows
 //!    which nodes have members of that key.
@@ -45,31 +45,31 @@
 mod app_servers;
 mod bridge;
 mod bridge_rule;
+mod client_events;
+mod client_queue;
 mod clients;
 mod clock;
 mod command;
 mod connection;
 mod console_hub;
 mod dedup;
-mod directory;
 mod documents;
-mod events;
-mod expiry;
 mod fanout;
 mod framed_message;
 mod group_listing;
 mod group_repair;
 mod groups;
 mod http;
-mod interest;
 mod invoke;
 mod key;
+mod key_directory;
+mod key_registration;
 mod limits;
 mod log;
 mod lookup;
 mod mailbox;
 mod member;
-mod outbox;
+mod membership_expiry;
 mod peer_backlog;
 mod peer_handler;
 mod peer_messages;
@@ -91,9 +91,9 @@ mod upstream;
 mod user_groups;
 mod websocket_frame;
 
+pub use client_events::{ClientEvent, ClientEventKind, ClientEvents, EventAnswer};
 pub use console_hub::CONSOLE_HUB;
 pub use documents::DOCUMENTS;
-pub use events::{ClientEvent, ClientEventKind, ClientEvents, EventAnswer};
 pub use fleetline_realtime_protocol::Encoded;
 pub use groups::{GroupAction, GroupError};
 pub use invoke::InvokeError;

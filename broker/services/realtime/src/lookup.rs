@@ -21,9 +21,9 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 use crate::clock::Clock;
-use crate::directory::{Directory, Noted};
-use crate::expiry::ClosedIds;
 use crate::key::Key;
+use crate::key_directory::{Directory, Noted};
+use crate::membership_expiry::ClosedIds;
 use crate::peer_messages::{Adopt, Answer, Ask, Forget, InterestUpdate, Look, Targets};
 use crate::peers::Peers;
 use crate::registry::Registry;

@@ -11,10 +11,10 @@ use fleetline_realtime_protocol::negotiate::Transport;
 use fleetline_realtime_protocol::token::Claim;
 use parking_lot::Mutex;
 
+use crate::client_queue::Outbox;
 use crate::key::Key;
 use crate::limits::{APP_QUEUE_FACTOR, QUEUE_FACTOR, QUEUE_MESSAGES_FACTOR, RealtimeLimits};
 use crate::mailbox::Mailbox;
-use crate::outbox::Outbox;
 use crate::pending_invocations::PendingInvocations;
 use crate::tunnel::{Route, Tunnel};
 

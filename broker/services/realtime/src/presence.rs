@@ -13,11 +13,11 @@ use std::time::Duration;
 use fleetline_hub::devices::hub::DeviceHub;
 use futures::future::join_all;
 
-use crate::expiry::Endings;
-use crate::interest::Interest;
 use crate::key::Key;
+use crate::key_registration::Interest;
 use crate::lookup::Lookup;
 use crate::member::Member;
+use crate::membership_expiry::Endings;
 use crate::registry::{Cause, JoinError, Leave, Registry};
 use crate::user_groups::{Memberships, Store};
 

@@ -7,7 +7,7 @@
 //! Invariants: a member has a slot in a set exactly if its [`Places`](crate::member::Places) say so. Locks are
 //! taken in the order places, map, set, outbox; none is held across an await.
 //!
-//! Not here: updating the directory (`interest.rs`). Callers learn which keys are new or gone.
+//! Not here: updating the directory (`key_registration.rs`). Callers learn which keys are new or gone.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};

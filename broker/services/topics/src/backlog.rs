@@ -15,7 +15,7 @@
 //!
 //! Invariants:
 //! 1. A copy is written before a queue lists it, and a queue is written before the trim.
-//! 2. A copy is deleted only if it was before the log's start when the search for queues that list it began. `keep` handles only
+//! 2. A copy is deleted only if it was before the log's start when the search for queues that list it began. `save_before_retention` handles only
 //!    later offsets, so the two need no lock, not even between an old and a new leader.
 //! 3. The stored state of a waiter is never ahead of its client. So it lists at least the messages that the client needs, and the
 //!    reader still checks each message's filters, permissions and expiry.
@@ -24,17 +24,17 @@
 
 pub(crate) mod count;
 pub(crate) mod forbidden;
-pub(crate) mod forecast;
-pub(crate) mod keep;
+pub(crate) mod limit_warnings;
 mod matcher;
 mod missed;
-pub(crate) mod review;
 pub(crate) mod rows;
 #[cfg(test)]
 mod samples;
+pub(crate) mod save_before_retention;
 mod scan;
 pub(crate) mod store;
 pub(crate) mod telemetry;
 #[cfg(test)]
 mod tests;
+pub(crate) mod trim;
 pub(crate) mod waiter;

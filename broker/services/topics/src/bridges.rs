@@ -11,7 +11,7 @@
 //! Invariants: a QoS 1 or QoS 2 message arrives at least once and in the order of its topic, even after an outage of either side,
 //! as long as its source still has it. The retain flag is forwarded, so deleting a retained message works across the bridge.
 //! A message that came over a bridge isn't sent back over it, except to make the retained values of the two brokers agree
-//! (`crossings`, `forwarding::resync`).
+//! (`retained_conflicts`, `forwarding::resync`).
 //!
 //! An export that fails is handled like a message of a route (`exporter`), with its topic as its sender. Only a message that the
 //! remote broker keeps refusing can be overtaken by later messages of its topic.
@@ -22,10 +22,7 @@
 pub(crate) mod client_id_and_filters;
 mod connection;
 pub(crate) mod context;
-mod copies;
-mod crossings;
 pub(crate) mod cursors;
-pub(crate) mod deletions;
 mod exporter;
 mod feeds;
 mod forwarding;
@@ -33,9 +30,12 @@ pub(crate) mod health;
 pub(crate) mod import_writer;
 mod inbound;
 mod link;
-mod loops;
+mod loop_detection;
+mod partial_packets;
 mod replaced_values;
-mod salvage;
+mod retained_conflicts;
+mod retained_copies;
+pub(crate) mod retained_deletions;
 #[cfg(test)]
 mod samples;
 mod subscriptions;

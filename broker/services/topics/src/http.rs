@@ -36,7 +36,7 @@ use crate::broker::Broker;
 use crate::clients::{Change, Changed, Client};
 use crate::delivery::slow_subscribers::SlowClient;
 use crate::error::TopicsError;
-use crate::listen::listen;
+use crate::http_subscribe::listen;
 use crate::service::Topics;
 
 /// Rows of a list.

@@ -11,7 +11,7 @@
 //!
 //! | Layer | Modules |
 //! |---|---|
-//! | HTTP routes | `http`, `listen`, `admin` |
+//! | HTTP routes | `http`, `http_subscribe`, `admin` |
 //! | Wiring | `service`, `documents`, `cleanup`, `topic_rule_change`, `broker` |
 //! | Consumers of the log | `shared_subscriptions`, `backlog`, `bridges`, `topic_streams` |
 //! | Subscribers | `subscriptions`, `qos0`, `retained`, `delivery` |
@@ -42,8 +42,8 @@ mod documents;
 mod error;
 mod first_cursors;
 mod http;
+mod http_subscribe;
 mod limits;
-mod listen;
 mod partition_creation;
 mod positions;
 mod qos0;

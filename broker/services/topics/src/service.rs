@@ -25,13 +25,13 @@ use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::backlog::forecast::run_forecasts;
-use crate::backlog::keep;
-use crate::backlog::review::{BacklogIssues, run_reviews};
+use crate::backlog::limit_warnings::run_forecasts;
+use crate::backlog::save_before_retention;
 use crate::backlog::telemetry::{self, ATTEMPT_MIN, WaitingTrims};
+use crate::backlog::trim::{BacklogIssues, run_reviews};
 use crate::bridges::context::{BridgeContext, bridge_owners};
-use crate::bridges::deletions;
 use crate::bridges::health::BridgeOutages;
+use crate::bridges::retained_deletions;
 use crate::bridges::supervisor::{enabled_bridges, run_bridges};
 use crate::broker::Broker;
 use crate::cleanup::run_cleanup;
@@ -107,7 +107,7 @@ impl Topics {
             creation: Creation::default(),
             refusals: Refusals::default(),
             deferred_logins: logins_deferred(),
-            backlog_outages: keep::outages(),
+            backlog_outages: save_before_retention::outages(),
             backlog_issues: BacklogIssues::default(),
             waiting_trims: WaitingTrims::default(),
             bridge_outages: Arc::default(),
@@ -200,9 +200,9 @@ impl Topics {
         let bridges = self.bridge_context(broker);
         let mut of_bridges = Vec::new();
         for (partition, range) in due {
-            of_bridges.push(deletions::keep(&bridges, *partition, range).await);
+            of_bridges.push(retained_deletions::keep(&bridges, *partition, range).await);
         }
-        let of_sessions = keep::keep(&broker.backlogs, due).await;
+        let of_sessions = save_before_retention::keep(&broker.backlogs, due).await;
         let mut ready = Vec::new();
         for (((partition, _), of_bridges), of_sessions) in due.iter().zip(of_bridges).zip(of_sessions) {
             if let Err(error) = of_sessions.and(of_bridges) {

@@ -15,6 +15,7 @@ use crate::disk_limit::{self, Used};
 use crate::dotnet;
 use crate::file_access::{self, FileAccess, Scratch};
 use crate::grpc_server::{GrpcServer, Ticket, random_hex};
+use crate::hub_ca;
 use crate::language::Language;
 use crate::launchers;
 use crate::log_forwarding::Lines;
@@ -30,7 +31,6 @@ use crate::sandbox::{Confinement, Kernel, Ports};
 use crate::session::{Runner, Session};
 use crate::shared_temp::{close_data, shared_temp_directory_of};
 use crate::start::{Contact, Starter};
-use crate::trust;
 use crate::worker::{
     AppFolder, LoadedFunction, LocalRun, LogSink, RuntimeVersion, Worker, WorkerError, WorkerKind,
 };
@@ -133,7 +133,7 @@ impl Workers {
 
     /// Makes the workers that start from now on trust the hub's CAs. This call blocks.
     pub fn trust(&self, authority_pem: &str) -> io::Result<()> {
-        trust::write(&self.host.launchers, authority_pem)
+        hub_ca::write(&self.host.launchers, authority_pem)
     }
 
     /// The kinds of apps whose runtimes this node has now.

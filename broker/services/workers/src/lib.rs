@@ -30,6 +30,7 @@ mod grpc_server;
 mod host;
 mod http_proxy;
 mod http_streaming;
+mod hub_ca;
 mod installation;
 mod java;
 mod language;
@@ -51,7 +52,6 @@ mod session;
 mod shared_temp;
 mod socket_filter;
 mod start;
-mod trust;
 mod worker;
 
 /// The setting that names an app. A deployer cannot set it, because the app's user and network access depend on it.

@@ -17,7 +17,7 @@ use crate::local_run;
 use crate::options::Options;
 use crate::process::{output_of, version_of};
 use crate::worker::{AppFolder, LocalRun, RuntimeVersion};
-use crate::{dotnet, executable, java, network_filter, sandbox, trust};
+use crate::{dotnet, executable, hub_ca, java, network_filter, sandbox};
 
 /// A worker's `PATH`, unless the app's settings set it.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -147,7 +147,7 @@ impl Runtimes {
         };
         command.set_default("PATH", DEFAULT_PATH);
         command.set_default("LANG", "C.UTF-8");
-        for (name, value) in trust::variables(&self.launchers) {
+        for (name, value) in hub_ca::variables(&self.launchers) {
             command.set_default(name, value);
         }
         command.set("FUNCTIONS_WORKER_DIRECTORY", text(&self.launchers.join(language.name())));

@@ -18,12 +18,12 @@ mod package;
 #[cfg(test)]
 mod samples;
 mod shown_responses;
+mod signed_urls;
 mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
 mod trigger_changes;
 mod unenforced;
-mod urls;
 
 pub(crate) use deployed::{App, Workflow};
 pub(crate) use edit::{Edit, WorkflowChange, reads_stream};
@@ -33,6 +33,6 @@ pub use manifest::APP_SETTING_PREFIX;
 pub(crate) use manifest::{KeyType, Version, internal, not_found};
 pub use package::DOCUMENTS;
 pub(crate) use package::{Package, StoredWorkflow};
+pub(crate) use signed_urls::{Grant, path_of};
 pub(crate) use sources::{Source, kind_of_records};
 pub(crate) use unenforced::Unenforced;
-pub(crate) use urls::{Grant, path_of};

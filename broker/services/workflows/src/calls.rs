@@ -14,10 +14,11 @@ pub(crate) mod approval;
 mod attempt;
 mod chat;
 pub(crate) mod content;
-mod effect;
 mod function;
 mod html;
+mod http_action;
 mod hub;
+mod hub_changes;
 mod mail;
 mod mailer;
 mod oauth;
@@ -25,7 +26,6 @@ mod outcome;
 mod request;
 mod smtp;
 pub(crate) mod stream;
-mod web;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,12 +46,12 @@ use crate::apps::{Grant, KeyType};
 use crate::connections::parse_url;
 use crate::engine::{CallContext, Caller, Prepared};
 use attempt::Attempt;
-use effect::Effect;
+use http_action::{HttpCall, Web};
 use hub::HubCall;
+use hub_changes::Effect;
 use mail::Letter;
 use mailer::{Mailer, Mailing};
 use outcome::{Failure, Outcome, done, for_interpreter};
-use web::{HttpCall, Web};
 
 /// How long one attempt to deliver records or messages waits for a partition without a leader.
 const LEADER_WAIT: Duration = Duration::from_secs(30);

@@ -17,7 +17,7 @@
 
 mod alarm_notes;
 mod caller;
-mod children;
+mod child_runs;
 mod commits;
 mod compute;
 mod decider;
@@ -30,20 +30,20 @@ mod leader;
 mod limits;
 mod messages;
 mod partition;
-mod plans;
-mod planted;
+mod plan_cache;
+mod planted_bugs;
 mod requests;
 mod resources;
-mod responses;
+mod response_memory;
 mod resubmit;
 mod retention;
 mod run;
-mod slice;
 mod start;
 mod stored;
 mod stream_progress;
 #[cfg(test)]
 mod tests;
+mod time_slice;
 mod timers;
 mod trigger_errors;
 mod triggers;
@@ -67,8 +67,8 @@ pub(crate) use self::limits::{is_large_run, run_bytes_max};
 pub(crate) use self::messages::EngineError;
 use self::resources::Resources;
 #[cfg(test)]
-pub(crate) use self::responses::RunResponses;
-pub(crate) use self::responses::{NoMemory, ResponseMemory, parsed_bytes};
+pub(crate) use self::response_memory::RunResponses;
+pub(crate) use self::response_memory::{NoMemory, ResponseMemory, parsed_bytes};
 pub(crate) use self::resubmit::predecessor;
 pub(crate) use self::stored::loaded_bytes;
 use crate::apps::Apps;

@@ -8,8 +8,8 @@
 use fleetline_types::Feature;
 
 use crate::command::Condition;
-use crate::conditions::check_tag;
 use crate::error::DeviceError;
+use crate::etag_conditions::check_tag;
 use crate::lost_entries::LostEntries;
 use crate::rows::{DeviceHead, DeviceRow};
 

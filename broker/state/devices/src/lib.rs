@@ -19,10 +19,8 @@
 
 pub mod after_restore;
 mod apply;
-mod bookkeeping;
 mod command;
 mod compat;
-mod conditions;
 mod credential_check;
 mod credential_documents;
 mod credential_slots;
@@ -32,9 +30,11 @@ pub mod edge_gateways;
 mod edge_scopes;
 mod effect;
 mod error;
+mod etag_conditions;
 mod fence_numbers;
 mod function_commit;
 mod guarded_append;
+mod hub_documents;
 mod identity_etags;
 mod index;
 pub mod json;

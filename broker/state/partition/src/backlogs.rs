@@ -11,7 +11,7 @@ use fleetline_devices::{DeviceCommand, DeviceReply, DeviceState, Op};
 use fleetline_state::StateError;
 use fleetline_topics::backlog::{BACKLOG_USAGE, BacklogUsage, is_backlog};
 
-use crate::quota::{Documents, malformed};
+use crate::document_quota::{Documents, malformed};
 
 /// The counters, as of the last applied command.
 pub(crate) fn usage(devices: &DeviceState) -> Result<BacklogUsage, StateError> {

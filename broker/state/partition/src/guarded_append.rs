@@ -8,8 +8,8 @@ use fleetline_streams::{StreamCommand, StreamState};
 use fleetline_types::{Feature, PartitionId, TimestampMs, mutant};
 use prost::Message;
 
+use crate::document_quota::{Documents, Quota};
 use crate::partition::{Partition, log_error, state_error};
-use crate::quota::{Documents, Quota};
 use crate::time::stamp;
 use crate::topics;
 

@@ -17,13 +17,13 @@ use fleetline_streams::{Head, StreamCommand, StreamError, StreamLimits, StreamRe
 use fleetline_types::{Feature, Gaps, GroupId, LogId, LogIndex, Offset, PartitionId, mutant};
 use tokio::sync::watch;
 
-use crate::level::Levels;
+use crate::document_quota::{Documents, Quota, Upkeep};
+use crate::feature_level::Levels;
 use crate::published::{Effects, Published};
-use crate::quota::{Documents, Quota, Upkeep};
 use crate::recent_batches::Recent;
 use crate::replica_digest::Marks;
 use crate::salvage::{Contents, Loss};
-use crate::{backlogs, guarded_append, runs, salvage, topics};
+use crate::{backlogs, guarded_append, salvage, topics, workflow_runs};
 
 /// Hands a group's commands to `broker/state/streams` and `broker/state/devices`, and publishes the ends of the
 /// stream that readers may see: those of a whole round.
@@ -241,7 +241,7 @@ impl PartitionMachine {
                 let (streams, devices) =
                     self.state.as_mut().expect("invariant: a group loads its machine before it applies");
                 let mut documents = Documents { devices, id, out };
-                let reply = runs::apply(&mut self.runs, streams, &mut documents, quota, command)?;
+                let reply = workflow_runs::apply(&mut self.runs, streams, &mut documents, quota, command)?;
                 if reply.refusal.is_some() {
                     devices.note_dropped("the workflow runs");
                 }

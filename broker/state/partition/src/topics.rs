@@ -1,7 +1,7 @@
 //! The additional state machine logic of topic partitions: exactly-once publishing and retained messages.
 //!
 //! A retained message is a document of the partition. The entry that stores the message also changes the document, so
-//! the two always agree on every replica. A message that exceeds the limits (`quota`) is stored but not retained.
+//! the two always agree on every replica. A message that exceeds the limits (`document_quota`) is stored but not retained.
 //!
 //! A message from a lost connection can arrive after the client's next connection has already published to the same
 //! topic. The late message is stored, because it may be the only copy. It does not replace the retained message of
@@ -23,8 +23,8 @@ use fleetline_topics::message::{self, Origin};
 use fleetline_types::{Feature, Offset, PartitionId, TimestampMs, mutant, situation};
 use prost::Message;
 
+use crate::document_quota::{Documents, Purpose, Quota};
 use crate::partition::{Partition, log_error, state_error};
-use crate::quota::{Documents, Purpose, Quota};
 
 /// How late a message from an earlier connection can arrive. After that, connection numbers are not compared, because
 /// a restored hub may restart them.

@@ -12,7 +12,7 @@ use super::options::MemberOptions;
 use super::ownership::Ownership;
 use crate::cluster::{Cluster, Target, wrong_reply};
 use crate::error::ClientError;
-use crate::route::Repeat;
+use crate::request_retry::Repeat;
 use crate::scope::Scope;
 
 /// The batches that the partitions with a small read window may hold together.

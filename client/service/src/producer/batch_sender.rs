@@ -46,8 +46,8 @@ use crate::error_kind::send_failure;
 use crate::frames::{FrameReader, StreamEnd};
 use crate::leader_watcher::{Need, Wait};
 use crate::node_connection::{CallError, NewStream, NodeConnection};
+use crate::request_retry::Route;
 use crate::retry_cause::Obstacle;
-use crate::route::Route;
 
 /// Frames and bodies per batch in the outbox.
 const PIECES: usize = 2;

@@ -7,7 +7,7 @@ use fleetline_expression::{Reference, Source, Value};
 
 use super::Viewer;
 use crate::plan::Plan;
-use crate::redact::{SentSecrets, redact};
+use crate::redact_credentials::{SentSecrets, redact};
 use crate::run::state::Step;
 
 /// What the history withholds in addition to what the plan hides.

@@ -4,7 +4,7 @@
 //! hidden if a hidden step writes it. A reference with a computed name counts as reading everything of its kind.
 //!
 //! In a plan with `shows_responses`, the response of an `Http` or `Function` step stays visible if the secret only says who
-//! calls, or where. A secret in the login hides nothing, because `redact` masks logins. A parameter or setting in the URL or
+//! calls, or where. A secret in the login hides nothing, because `redact_credentials` masks logins. A parameter or setting in the URL or
 //! the headers hides the inputs. The steps that follow from such a response are marked, because `history` hides those that
 //! read a masked value.
 
@@ -14,7 +14,7 @@ use super::Plan;
 use super::action::Action;
 use super::diagnostics::locate_references;
 use super::external_calls::Channel;
-use crate::redact::is_secret_key;
+use crate::redact_credentials::is_secret_key;
 
 /// A reference in a request that leaves the response visible, even if it reads a secret.
 struct RequestRead {

@@ -4,7 +4,7 @@ use fleetline_expression::Value;
 
 use super::compute::{self, LIMIT_EXCEEDED, check_size};
 use super::scope::{INVALID_TEMPLATE, Scope, wrong_type};
-use crate::conceal;
+use crate::hide_errors;
 use crate::journal::{Ending, Work};
 use crate::limits::{FOREACH_ITEMS_MAX, duration};
 use crate::plan::action::{Action, Kind};
@@ -44,7 +44,7 @@ pub(super) fn begin(scope: &mut Scope<'_>, action: &Action) -> (Value, Beginning
 
 /// Keeps only the cause of a hidden step's error, because its message may quote a value.
 pub(super) fn conceal(action: &Action, error: Failure) -> Failure {
-    if action.is_hidden() { conceal::failure(&error) } else { error }
+    if action.is_hidden() { hide_errors::failure(&error) } else { error }
 }
 
 fn decide(scope: &mut Scope<'_>, action: &Action, inputs: &Value) -> Result<Beginning, Failure> {

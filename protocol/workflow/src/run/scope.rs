@@ -3,10 +3,10 @@
 use fleetline_expression::{Budget, Context, Source, Template, Value, time};
 
 use super::state::{Frame, State};
-use crate::conceal;
+use crate::hide_errors;
 use crate::host::Host;
 use crate::limits::FOREACH_ITEMS_MAX;
-use crate::redact::{is_secret_key, redact};
+use crate::redact_credentials::{is_secret_key, redact};
 use crate::step::{Failure, Status, StepId, shorten};
 use crate::trigger;
 
@@ -59,7 +59,7 @@ impl<'a> Scope<'a> {
                 || error.path.iter().any(|key| is_secret_key(key));
             let path = error.path.iter().fold(field.to_owned(), |path, key| path + "." + key);
             let message = match &error.expression {
-                _ if is_hidden => format!("{path}: {}", conceal::expression(&error)),
+                _ if is_hidden => format!("{path}: {}", hide_errors::expression(&error)),
                 Some(text) => format!("{path}: {error} (in {})", shorten(text.clone(), QUOTED_CHARS_MAX)),
                 None => format!("{path}: {error}"),
             };

@@ -9,7 +9,7 @@ use fleetline_env::{Monotonic, OpenMode};
 use parking_lot::Mutex;
 
 use crate::shared::Core;
-use crate::{durable_mark, votes};
+use crate::{durable_mark, vote_copy};
 
 /// The names of the empty file that tests the device. The later ones replace a name that is unusable. Every release ignores them.
 const NAMES: [&str; 4] = ["probe-1", "probe-2", "probe-3", "probe-4"];
@@ -61,7 +61,7 @@ fn with_any<'a, T>(
 
 /// Reads one of the log's small files past the page cache.
 fn read_small_file(core: &Core) -> io::Result<()> {
-    with_any([durable_mark::FILE_NAME].into_iter().chain(votes::NAMES), |name| {
+    with_any([durable_mark::FILE_NAME].into_iter().chain(vote_copy::NAMES), |name| {
         let file = core.files.with_room(|| core.disk.open(&core.dir().join(name), OpenMode::Read))?;
         file.drop_cached()?;
         if file.read_at(0, &mut [0])? > 0 { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }

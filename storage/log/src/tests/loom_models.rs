@@ -9,8 +9,8 @@ use loom::thread;
 
 use queue::ByteQueue;
 
-/// The calls of `crate::sync`, on loom's types.
-mod sync {
+/// The calls of `crate::locks`, on loom's types.
+mod locks {
     pub(super) use loom::sync::MutexGuard;
 
     #[derive(Debug)]

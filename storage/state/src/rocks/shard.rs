@@ -7,7 +7,7 @@
 //! 1. Only the writer with the turn changes held rows or writes, so older rows never overwrite newer rows.
 //! 2. Held rows are removed only after RocksDB has them, so a reader that looks at them first misses nothing.
 
-use super::sync::{Mutex, MutexGuard, lock, lock_briefly};
+use super::locks::{Mutex, MutexGuard, lock, lock_briefly};
 use super::write_coalescing::Held;
 use crate::StateBatch;
 

@@ -6,7 +6,7 @@
 //! shared_checksum/000012_sSESSION_99.sst the store's table 000012.sst
 //! ```
 //!
-//! Called by `spare`. Invariant: a file is overwritten only with bytes that have its recorded checksum.
+//! Called by `spare_copy`. Invariant: a file is overwritten only with bytes that have its recorded checksum.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, Write};

@@ -17,7 +17,7 @@ use super::{accept, answer, bucket, parameter, refusal, retrying_bucket, s3_page
 use crate::Store;
 use crate::store::MonitoredStore;
 use crate::store::retrying::RetryLimits;
-use crate::store::trial::{try_operations, try_store};
+use crate::store::store_check::{try_operations, try_store};
 
 fn place() -> ObjectPlace {
     "s3://bucket".parse().unwrap()

@@ -2,7 +2,7 @@
 //!
 //! A link stores its messages one at a time, in order. Each message is authorized for its device, and audited.
 //!
-//! Not here: delivering the messages to devices (`device::commands`), and their feedback (`feedback`).
+//! Not here: delivering the messages to devices (`device::cloud_to_device`), and their feedback (`feedback`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -5,10 +5,10 @@
 //!                                                                                        last record is stored
 //! ```
 //!
-//! Each of its nodes has a module: `telemetry`, `commands`, `twin` and `methods`. The device decides which request is due, and
+//! Each of its nodes has a module: `telemetry`, `cloud_to_device`, `twin` and `methods`. The device decides which request is due, and
 //! `device_sessions` performs it. A device has at most one request in flight to its leader.
 
-mod commands;
+mod cloud_to_device;
 mod methods;
 mod telemetry;
 mod twin;
@@ -30,7 +30,7 @@ use super::shared::Shared;
 use crate::address::DeviceNode;
 use crate::tokens::Auth;
 use crate::wakers::Flag;
-use commands::Commands;
+use cloud_to_device::Commands;
 use methods::Methods;
 pub(crate) use telemetry::{Progress, Telemetry};
 use twin::{Twin, TwinRequest};

@@ -1,4 +1,4 @@
-//! The device's side of a file upload: it requests a signed URL, uploads the file there (`crate::storage`), and reports the
+//! The device's side of a file upload: it requests a signed URL, uploads the file there (`crate::uploaded_files`), and reports the
 //! result.
 //!
 //! The correlation ID contains the file's name, so finishing an upload needs no lookup. The leader checks that an upload was
@@ -23,7 +23,7 @@ use super::change;
 use crate::call::Call;
 use crate::errors;
 use crate::reply::{self, Answer};
-use crate::storage::{CONTAINER, ObjectFront, open_uploads, signed_url};
+use crate::uploaded_files::{CONTAINER, ObjectFront, open_uploads, signed_url};
 
 /// How long an upload may take.
 const UPLOAD_MS: u64 = 60 * 60 * 1000;

@@ -10,7 +10,7 @@ use fleetline_iothub::bag::format_time;
 use fleetline_types::NodeId;
 use serde_json::json;
 
-use super::{authorities, settings};
+use super::{ca_proof_of_possession, settings};
 use crate::call::{Call, Endpoint};
 use crate::reply::{self, Answer};
 
@@ -43,12 +43,12 @@ pub(crate) const ROUTES: &[Endpoint] = &[
             "Generate the verification code of a CA",
         )
         .audited(Kind::Hub, "draw code for authority"),
-        |call| Box::pin(authorities::new_code(call)),
+        |call| Box::pin(ca_proof_of_possession::new_code(call)),
     ),
     Endpoint(
         Route::new("POST /hub/authorities/{name}/verify", Action::WriteSettings, "Verify a CA")
             .audited(Kind::Hub, "prove authority"),
-        |call| Box::pin(authorities::verify(call)),
+        |call| Box::pin(ca_proof_of_possession::verify(call)),
     ),
     Endpoint(
         Route::new(

@@ -13,7 +13,7 @@ use fleetline_topics_service::{Broker, Topics};
 use fleetline_types::TimestampMs;
 
 use super::limits::ConnectionLimits;
-use crate::close::{Close, broken};
+use crate::close_reason::{Close, broken};
 use crate::context::MqttContext;
 use crate::packet_head::topic_of;
 use crate::refusal_log::{Event, Subject};

@@ -23,7 +23,7 @@ use super::connect_refusals::{
 };
 use super::connection::Connection;
 use super::delivery::Delivery;
-use super::lifetime::Lifetime;
+use super::keep_alive_and_expiry::Lifetime;
 use super::limits::{
     ALIASES_MAX, CLIENT_ID_BYTES_MAX, CLOSE_TIMEOUT, ConnectionLimits, SERVER_ALIASES_MAX, WINDOW_MAX,
 };
@@ -33,7 +33,7 @@ use super::publisher::Publisher;
 use super::subscriber::Subscriber;
 use super::sys_topics::SysTopics;
 use super::{authentication, persistent_session, token_auth, will};
-use crate::close::{Close, refused};
+use crate::close_reason::{Close, refused};
 use crate::context::MqttContext;
 use crate::refusal_log::{Event, Subject, explain};
 use crate::socket::gone;

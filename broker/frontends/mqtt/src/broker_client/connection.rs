@@ -5,7 +5,7 @@
 
 use super::client::Client;
 use super::delivery::Delivery;
-use super::lifetime::Lifetime;
+use super::keep_alive_and_expiry::Lifetime;
 use super::open_session::OpenSession;
 use super::publisher::Publisher;
 use super::sys_topics::SysTopics;

@@ -21,7 +21,7 @@ use super::limits::OUTPUT_BYTES;
 use super::open_session::OpenSession;
 use super::outbound::{InFlight, Origin, Outbound, Sending};
 use super::subscriber::Subscriber;
-use crate::close::Close;
+use crate::close_reason::Close;
 use crate::refusal_log::Event;
 
 /// The delay after a failed read.

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::connection::Connection;
 use super::limits::{CLOSE_TIMEOUT, SESSION_EXPIRY_MAX_SECS};
 use super::{persistent_session, will};
-use crate::close::{Close, REVOKED, refused};
+use crate::close_reason::{Close, REVOKED, refused};
 
 pub(super) async fn finish<IO: Stream>(connection: Box<Connection>, mut io: IO, close: Close) {
     let is_ended_by_hub = connection.client.version == Version::V5 && close.reason != reason::SUCCESS;

@@ -21,7 +21,7 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use super::connection::Connection;
 use super::tls_records::split_off_last_packet;
 use super::{disconnect, persistent_session, revocation};
-use crate::close::{Close, broken, taken_over};
+use crate::close_reason::{Close, broken, taken_over};
 
 /// Serves a client whose session is open, until its connection ends. Rare steps are boxed, so that the future stays small.
 pub(crate) async fn serve<IO: Stream>(

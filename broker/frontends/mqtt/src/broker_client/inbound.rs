@@ -26,7 +26,7 @@ use fleetline_types::{Offset, PartitionId, TimestampMs, mutant};
 
 use self::packet_ids::PacketIds;
 use self::qos2_writer::{EntryOutcome, Qos2Writer};
-use crate::close::Close;
+use crate::close_reason::Close;
 
 /// The most pending acknowledgements. Beyond them, the socket isn't read.
 const PENDING_ACKS_MAX: usize = 4096;

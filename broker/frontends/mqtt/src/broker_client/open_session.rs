@@ -14,7 +14,7 @@ use fleetline_topics_service::sessions::{Journal, Session, Sessions, Subscriptio
 use tokio::time::Instant;
 
 use super::subscriptions::Subscriptions;
-use crate::close::{Close, taken_over};
+use crate::close_reason::{Close, taken_over};
 
 /// How often a changed persistent session is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);

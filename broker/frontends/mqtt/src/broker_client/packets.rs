@@ -14,7 +14,7 @@ use super::connection::Connection;
 use super::limits::OUTPUT_BYTES;
 use super::publisher::Blocker;
 use super::token_auth;
-use crate::close::Close;
+use crate::close_reason::Close;
 
 /// How long packets may wait for earlier messages before the connection sends its acknowledgements and deliveries.
 const WAIT_TURN: Duration = Duration::from_millis(100);

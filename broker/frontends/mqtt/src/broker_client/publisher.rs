@@ -21,10 +21,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::client::Client;
 use super::inbound::{Inbound, Path};
-use super::lifetime::Lifetime;
+use super::keep_alive_and_expiry::Lifetime;
 use super::limits::{ALIASES_MAX, CLOSE_TIMEOUT};
 use super::retained_quota::Admission;
-use crate::close::Close;
+use crate::close_reason::Close;
 use crate::refusal_log::Event;
 
 /// The delay before a message is offered again while the rule of its topic changes.

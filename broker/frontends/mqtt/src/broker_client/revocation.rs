@@ -11,8 +11,8 @@ use fleetline_mqtt::reason;
 use tokio::time::sleep;
 
 use super::client::Client;
-use super::lifetime::{Lifetime, lapsed};
-use crate::close::{Close, taken_over};
+use super::keep_alive_and_expiry::{Lifetime, lapsed};
+use crate::close_reason::{Close, taken_over};
 use crate::refusal_log::Event;
 
 /// How long a connection waits for its node to learn the current permissions. Then its client may try another node.

@@ -18,7 +18,7 @@ use super::retained_backlog::RetainedBacklog;
 use super::shared_subscriptions::{Memberships, expand_queue, is_malformed_share, share_of};
 use super::subscriptions::{Subscription, Subscriptions};
 use super::withheld::Withheld;
-use crate::close::Close;
+use crate::close_reason::Close;
 use crate::refusal_log::Event;
 
 /// Bytes of the subscriptions of a persistent session below feature level 3, where they have to fit into its one document.

@@ -9,7 +9,7 @@ use fleetline_mqtt::{Auth, encode, reason};
 
 use super::client::Client;
 use super::connect_refusals::{Refusal, UNAVAILABLE};
-use crate::close::Close;
+use crate::close_reason::Close;
 use crate::context::MqttContext;
 use crate::token_expiry::TokenExpiry;
 

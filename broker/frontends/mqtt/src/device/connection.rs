@@ -28,7 +28,7 @@ use super::login::Opened;
 use super::session::{Done, Session, SessionLimits};
 use super::session_end;
 use super::telemetry::{Progress, Sink, handle};
-use crate::close::{Close, refused};
+use crate::close_reason::{Close, refused};
 use crate::context::MqttContext;
 use crate::limits::silence_allowed;
 use crate::refusal_log::explain_device_fault;

@@ -25,7 +25,7 @@ use fleetline_iothub::topics::{DeviceTopic, parse_publish};
 use fleetline_mqtt::{ConnAck, Connect, Dialect, QoS, Version, encode, reason};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use crate::close::refused;
+use crate::close_reason::refused;
 use crate::context::MqttContext;
 use crate::refusal_log::Subject;
 use crate::socket::{finish, gone};

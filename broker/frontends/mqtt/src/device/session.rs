@@ -24,7 +24,7 @@ use fleetline_mqtt::{
 };
 
 use super::subscriptions::{Refusal, Subscriptions};
-use crate::close::Close;
+use crate::close_reason::Close;
 
 /// The most queued requests. Beyond them, the socket isn't read.
 const WORK_MAX: usize = 32;

@@ -18,7 +18,7 @@ use fleetline_mqtt::{DecodeError, Version, decode, frame_len, reason};
 use fleetline_types::{PartitionId, TimestampMs};
 
 use super::session::{Session, Step, Telemetry};
-use crate::close::Close;
+use crate::close_reason::Close;
 use crate::context::MqttContext;
 
 thread_local! {

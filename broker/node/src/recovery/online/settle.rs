@@ -7,7 +7,7 @@ use fleetline_cluster::{ControlCommand, ControlState, Placement, removal_check};
 use fleetline_types::{NodeId, PartitionId};
 
 use crate::control_group::Control;
-use crate::placement::pace::{Pace, ticks};
+use crate::placement::intervals::{Pace, ticks};
 use crate::recovery::finish::propose;
 use crate::recovery_record::{Progress, RecoveryRecord};
 

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::dead_letters::HIDDEN_REASON;
 use super::{CALL_TIMEOUT, time};
-use crate::active::ActiveEndpoint;
+use crate::active_endpoint::ActiveEndpoint;
 use crate::outbox::Outbox;
 use crate::owner_name::split_name;
 use crate::progress::{PartitionReport, Report, RouteReport};

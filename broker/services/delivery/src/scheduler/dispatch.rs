@@ -11,9 +11,9 @@ use fleetline_types::Term;
 use tokio::time::Instant;
 
 use super::lane::Lane;
+use crate::call_limits::{Outlet, Permit};
 use crate::destination::Batch;
 use crate::failure::{Failure, Unfit};
-use crate::outlet::{Outlet, Permit};
 use crate::parked::slow_calls::SlowCall;
 use crate::parked::{Parking, sender_of};
 

@@ -3,7 +3,7 @@
 //! A failure alone doesn't tell whether the message or the destination is at fault. A later message that succeeds shows that the
 //! destination works, whatever the error was. Each try takes a token of the endpoint's budget.
 //!
-//! Not here: the search among other senders, which keeps each sender's order (`witness`).
+//! Not here: the search among other senders, which keeps each sender's order (`failure_probe`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use fleetline_types::Offset;
 use parking_lot::Mutex;
 
 use super::dispatch::{Dispatch, Source};
+use crate::call_limits::Outlet;
 use crate::failure::Failure;
-use crate::outlet::Outlet;
 use crate::owner::Owner;
 use crate::parked::{Parking, sender_of};
 

@@ -13,8 +13,8 @@ use super::dispatch::{Dispatch, Source};
 use super::lane::Lane;
 use super::lookahead::{OVERTAKERS_MAX, REFUSALS_MAX, SUSPECT_FAILURES};
 use super::{Scheduler, pause_after};
+use crate::call_limits::Outlet;
 use crate::failure::Failure;
-use crate::outlet::Outlet;
 use crate::parked::{Change, Parked, ParkedId, Queue, Room};
 
 /// A job takes the documents of one batch, within these weights.

@@ -5,7 +5,7 @@ use fleetline_routes::setting::{DataRules, ROUTING};
 use fleetline_types::{FEATURE_LEVEL, Term};
 
 use super::*;
-use crate::outlet::Outlet;
+use crate::call_limits::Outlet;
 use crate::parked::Parking;
 use crate::progress::Progress;
 use crate::scheduler::dispatch::{Dispatch, Source};

@@ -8,7 +8,7 @@ use fleetline_types::Offset;
 use tokio::time::timeout;
 
 use super::*;
-use crate::selection::{Selection, Selector};
+use crate::route_matching::{Selection, Selector};
 
 /// Evaluates a route for the first page of the topic partition.
 async fn select(node: &dyn Cluster, mut route: Value) -> Selection {

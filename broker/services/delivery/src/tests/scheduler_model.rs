@@ -6,7 +6,7 @@ use fleetline_routes::Position;
 use fleetline_types::{Feature, Term};
 
 use super::*;
-use crate::budget::{Budget, SHARED_PAUSE_MAX, SPARE_TOKENS, TOKEN_INTERVAL, TOKENS_MAX};
+use crate::failure_budget::{Budget, SHARED_PAUSE_MAX, SPARE_TOKENS, TOKEN_INTERVAL, TOKENS_MAX};
 use crate::parked::{Cursor, ParkedId, Queue, sender_of};
 use crate::scheduler::lane::Lane;
 use crate::scheduler::schedule::{QUEUES_MAX, RETRIES_MAX, Schedule};

@@ -4,7 +4,7 @@ use fleetline_topics::sparkplug::certificate_of;
 use fleetline_types::Feature;
 
 use super::*;
-use crate::births::stored::SENDERS;
+use crate::sparkplug_births::stored::SENDERS;
 
 fn partition() -> PartitionId {
     PartitionId::of_topics(0)

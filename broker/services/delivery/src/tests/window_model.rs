@@ -8,7 +8,7 @@ use fleetline_types::utc::format_time;
 use fleetline_types::{Feature, Offset};
 
 use super::*;
-use crate::selection::{Selection, Selector};
+use crate::route_matching::{Selection, Selector};
 use crate::window_cache::{Turns, Windows};
 
 const MESSAGES: usize = 28;

@@ -23,9 +23,9 @@ use tokio::time::Instant;
 
 use super::Configurations;
 use super::twin_changes::Definitions;
+use crate::device_changes::{self, Change, Reconciler};
 use crate::fleet::Fleet;
-use crate::follower::{self, Change, Reconciler};
-use crate::pass;
+use crate::partition_pass;
 use crate::time_slice::TimeSlice;
 
 /// The waiting devices of a partition, under the key [`KEY`].
@@ -46,17 +46,17 @@ pub(crate) struct Delayed {
     overflow: bool,
 }
 
-/// The changes for at most [`follower::DEVICES_PER_PLAN`] devices with their modules, by device ID.
+/// The changes for at most [`device_changes::DEVICES_PER_PLAN`] devices with their modules, by device ID.
 pub(super) async fn changes(
     fleet: &Fleet,
     partition: PartitionId,
     definitions: &Definitions,
     ids: &[String],
 ) -> Result<BTreeMap<String, Vec<Op>>, HubError> {
-    let devices = follower::read(fleet, partition, Source::Devices, ids).await?;
+    let devices = device_changes::read(fleet, partition, Source::Devices, ids).await?;
     let with_modules = if definitions.has_modules { ids } else { &[] };
     let mut modules: HashMap<String, Vec<DeviceView>> = HashMap::new();
-    for module in follower::read(fleet, partition, Source::Modules, with_modules).await? {
+    for module in device_changes::read(fleet, partition, Source::Modules, with_modules).await? {
         modules.entry(module.device.key.device.clone()).or_default().push(module);
     }
     let (mut changes, mut slice) = (BTreeMap::new(), TimeSlice::start());
@@ -176,7 +176,7 @@ impl ChangedDevices {
 
     async fn restart_passes(&self) -> Result<(), HubError> {
         for definition in &self.service.definitions().all {
-            pass::restart(&self.service.fleet, self.partition, definition.stored.number)
+            partition_pass::restart(&self.service.fleet, self.partition, definition.stored.number)
                 .await
                 .map_err(hub_error)?;
         }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::paths::{self, DESIRED, Object};
-use crate::follower::TARGET_PATHS;
+use crate::device_changes::TARGET_PATHS;
 
 /// The configurations by ID, in the catalog partition.
 pub(crate) const CONFIGURATIONS: Table<Configuration> = Table::new("fleet/config/", Codec::json());

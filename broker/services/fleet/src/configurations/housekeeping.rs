@@ -13,7 +13,7 @@ use fleetline_types::Backoff;
 use super::document::Configuration;
 use super::routes::{CONFIGURATIONS_MAX, TOTAL_BYTES_MAX, stored_bytes};
 use super::{Configurations, counts};
-use crate::pass;
+use crate::partition_pass;
 
 /// The delays between the checks whether a deletion is finished.
 const DELETION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
@@ -73,7 +73,7 @@ async fn finish_deletions(service: &Configurations) {
 /// Removes a deleted configuration from the catalog once no twin has its assignment.
 async fn finish_deletion(service: &Configurations, id: &str, stored: &Configuration) -> Result<(), AskError> {
     let fleet = &service.fleet;
-    if !pass::is_done(fleet, stored.number, stored.revision).await? {
+    if !partition_pass::is_done(fleet, stored.number, stored.revision).await? {
         return Ok(());
     }
     // The pass skips a twin that changes at the same moment. Such twins need another pass.
@@ -83,7 +83,7 @@ async fn finish_deletion(service: &Configurations, id: &str, stored: &Configurat
         Ok::<_, AskError>(if current == Some(stored) { after.clone() } else { current.cloned() })
     });
     if updated.await?.after.is_none() {
-        pass::remove(fleet, stored.number).await?;
+        partition_pass::remove(fleet, stored.number).await?;
     }
     Ok(())
 }

@@ -19,9 +19,9 @@ use super::changed_devices::{self, ChangedDevices, observe};
 use super::document::Content;
 use super::twin_changes::{Definition, Definitions};
 use super::{Configurations, has_active};
+use crate::device_changes::{self, DEVICES_PER_PLAN};
 use crate::fleet::Fleet;
-use crate::follower::{self, DEVICES_PER_PLAN};
-use crate::pass::{self, Item, PassSpec, Step, Steps};
+use crate::partition_pass::{self, Item, PassSpec, Step, Steps};
 use crate::time_slice::TimeSlice;
 
 /// The consumer group of the follower.
@@ -32,9 +32,9 @@ const MATCHING: u8 = 1;
 /// Never returns. `is_active` says whether a configuration exists that isn't deleted; the task is replaced when it changes.
 pub(super) async fn lead(service: Arc<Configurations>, partition: PartitionId, term: Term, is_active: bool) {
     // This also brings the node's copy of the catalog up to date, which may be behind that of the previous leader.
-    let mut retry = pass::RETRY;
+    let mut retry = partition_pass::RETRY;
     while let Err(error) = drop_unknown_assignments(&service, partition).await {
-        pass::log_retry("reading the configurations", partition, &error);
+        partition_pass::log_retry("reading the configurations", partition, &error);
         retry.wait().await;
     }
     // If the copy was behind, this task is about to be replaced, and must leave the checkpoint alone.
@@ -42,11 +42,11 @@ pub(super) async fn lead(service: Arc<Configurations>, partition: PartitionId, t
     let restarted = Arc::new(Notify::new());
     let passes = run_passes(&service, partition, &restarted);
     if is_active {
-        follower::prepare(&service.fleet, GROUP, partition, term).await;
+        device_changes::prepare(&service.fleet, GROUP, partition, term).await;
         let devices = ChangedDevices::new(service.clone(), partition, restarted.clone());
-        tokio::join!(follower::run(&service.fleet, GROUP, partition, term, devices), passes);
+        tokio::join!(device_changes::run(&service.fleet, GROUP, partition, term, devices), passes);
     } else {
-        follower::forget(&service.fleet, GROUP, partition, term).await;
+        device_changes::forget(&service.fleet, GROUP, partition, term).await;
         passes.await;
     }
 }
@@ -100,7 +100,13 @@ async fn run_passes(service: &Configurations, partition: PartitionId, restarted:
                 let (number, revision) = key(definition);
                 let mut steps =
                     Pass { fleet: &service.fleet, partition, definitions: &definitions, definition };
-                pass::run_steps(&service.fleet, partition, PassSpec::new(number, revision), &mut steps).await;
+                partition_pass::run_steps(
+                    &service.fleet,
+                    partition,
+                    PassSpec::new(number, revision),
+                    &mut steps,
+                )
+                .await;
                 done.insert((number, revision));
             }
             std::future::pending::<()>().await;

@@ -29,7 +29,7 @@ use super::document::{
 };
 use super::{Configurations, twin_changes};
 use crate::catalog::Snapshot;
-use crate::follower;
+use crate::device_changes;
 
 pub(super) const CONFIGURATIONS_MAX: usize = 1000;
 /// The size of all configurations together. Every node keeps them in memory.
@@ -337,7 +337,7 @@ async fn apply(service: Arc<Configurations>, mut request: RestRequest) -> RestRe
     let id = request.params.get("device");
     let ids = [id.to_owned()];
     let partition = fleet.partition_of(id);
-    let Some(device) = follower::read(fleet, partition, Source::Devices, &ids).await?.pop() else {
+    let Some(device) = device_changes::read(fleet, partition, Source::Devices, &ids).await?.pop() else {
         return Err(RestError::coded(ErrorCode::DeviceNotFound, format!("device {id} is not registered")));
     };
     if !device.device.spec.edge {
@@ -349,7 +349,7 @@ async fn apply(service: Arc<Configurations>, mut request: RestRequest) -> RestRe
     let mut refusal = None;
     let mut deployments: Vec<String> = Vec::new();
     for _ in 0..APPLY_ATTEMPTS {
-        let modules = follower::read(fleet, partition, Source::Modules, &ids).await?;
+        let modules = device_changes::read(fleet, partition, Source::Modules, &ids).await?;
         let agent = modules.iter().filter(|module| module.device.key.module == EDGE_AGENT);
         let assignments = agent.flat_map(|agent| &agent.twin.assignments);
         deployments = assignments.filter(|one| one.state == APPLIED).map(|one| one.name.clone()).collect();

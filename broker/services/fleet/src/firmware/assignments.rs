@@ -33,8 +33,8 @@ use fleetline_types::Feature;
 use fleetline_updates::plan::Plan;
 use serde_json::{Map, Value};
 
-use super::model::{FALLBACKS_MAX, Rollout, Status};
-use super::running::Running;
+use super::installed_version::Running;
+use super::stored_forms::{FALLBACKS_MAX, Rollout, Status};
 use super::twin::{self, Reported, Twin, UPDATE};
 use crate::catalog::Snapshot;
 

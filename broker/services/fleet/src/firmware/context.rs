@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::copies::Copies;
 use super::files::UpdateStorage;
-use super::model::{ROLLOUTS, Rollout, UPDATES, Update};
+use super::stored_forms::{ROLLOUTS, Rollout, UPDATES, Update};
 use crate::catalog::{Catalog, Snapshot};
 use crate::fleet::Fleet;
 

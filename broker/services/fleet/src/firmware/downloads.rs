@@ -21,7 +21,7 @@ use hyper::body::Frame;
 
 use super::context::Context;
 use super::files::FileError;
-use super::model::Update;
+use super::stored_forms::Update;
 use super::twin::{Twin, signed_generation};
 
 const CREDENTIAL: &str = "the signed URL of an offer";

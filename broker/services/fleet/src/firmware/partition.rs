@@ -25,11 +25,11 @@ use tokio::time::{Instant, sleep};
 
 use super::assignments::{Cause, DONE, OFFERED, REFUSED, RETRIED, Rules, SKIPPED, STARTED, WAITING, due_ms};
 use super::context::Context;
-use super::coordinator::counts_in;
-use super::model::{Rollout, Status};
+use super::rollout_stages::counts_in;
+use super::stored_forms::{Rollout, Status};
 use crate::catalog::Snapshot;
-use crate::follower::{self, Change, Reconciler};
-use crate::pass::{self, Item, PassSpec, Step, Steps};
+use crate::device_changes::{self, Change, Reconciler};
+use crate::partition_pass::{self, Item, PassSpec, Step, Steps};
 use crate::time_slice::TimeSlice;
 
 /// The consumer group of the follower's checkpoint.
@@ -100,9 +100,11 @@ impl Leader {
         let fleet = &self.context.fleet;
         match task {
             Task::Follower if self.context.rollouts.current().items.is_empty() => {
-                follower::forget(fleet, GROUP, self.partition, self.term).await;
+                device_changes::forget(fleet, GROUP, self.partition, self.term).await;
             }
-            Task::Follower => follower::run(fleet, GROUP, self.partition, self.term, self.clone()).await,
+            Task::Follower => {
+                device_changes::run(fleet, GROUP, self.partition, self.term, self.clone()).await
+            }
             Task::Pass(number) => self.offer(number).await,
             Task::Upkeep(number) => self.keep_up(number).await,
         }
@@ -148,11 +150,11 @@ impl Leader {
         let running =
             self.rollout(number).filter(|rollout| rollout.status_in(fleet.era()) == Status::Running);
         let Some(rollout) = running else { return };
-        follower::prepare(fleet, GROUP, self.partition, self.term).await;
+        device_changes::prepare(fleet, GROUP, self.partition, self.term).await;
         let rate = rollout.plan.rate.as_ref().map(|rate| rate.per_second());
         let spec = PassSpec { rate, ..PassSpec::new(number, rollout.revision) };
         let mut offers = Offers { leader: self.clone(), rollout, is_idle: false };
-        pass::run_steps(fleet, self.partition, spec, &mut offers).await;
+        partition_pass::run_steps(fleet, self.partition, spec, &mut offers).await;
     }
 
     /// Whether a restore or a recovery has suspended the rollout's verdicts. A stopped rollout can't be resumed, so it waits
@@ -183,7 +185,7 @@ impl Leader {
                 result = self.evaluate_due(&rollout).await.map(|next_ms| next_verdict_ms = next_ms);
             }
             if let Err(error) = result {
-                pass::log_retry("the upkeep of a rollout", self.partition, &error);
+                partition_pass::log_retry("the upkeep of a rollout", self.partition, &error);
             }
             tokio::select! {
                 () = pause.wait() => {}
@@ -269,7 +271,8 @@ impl Reconciler for Leader {
     }
 
     async fn plan(&mut self, devices: &[String]) -> Result<Vec<Vec<Op>>, HubError> {
-        let views = follower::read(&self.context.fleet, self.partition, Table::Devices, devices).await?;
+        let views =
+            device_changes::read(&self.context.fleet, self.partition, Table::Devices, devices).await?;
         let changes = self.changes(Cause::Change, &views).await;
         Ok(changes.into_iter().map(|(_, op)| vec![op]).collect())
     }

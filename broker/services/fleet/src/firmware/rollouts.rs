@@ -29,13 +29,13 @@ use serde_json::{Value, json};
 
 use super::assignments::{FAILED, REFUSED, SILENT, UNHEALTHY, cancellation};
 use super::context::Context;
-use super::model::{RETRIES_MAX, ROLLOUT_IDS, Rollout, Status, next_id, update_key};
 use super::stop_conditions::Progress;
+use super::stored_forms::{RETRIES_MAX, ROLLOUT_IDS, Rollout, Status, next_id, update_key};
 use super::twin::Twin;
 use super::updates::check_manifest;
-use super::{coordinator, partition};
-use crate::follower::TARGET_PATHS;
-use crate::pass;
+use super::{partition, rollout_stages};
+use crate::device_changes::TARGET_PATHS;
+use crate::partition_pass;
 
 const ROLLOUTS_MAX: usize = 100;
 const PLAN_BYTES_MAX: usize = 40 << 10;
@@ -131,7 +131,7 @@ impl Service for Rollouts {
         tokio::join!(
             context.rollouts.follow(),
             partition::run(context),
-            coordinator::run(context),
+            rollout_stages::run(context),
             self.count()
         );
     }
@@ -300,11 +300,11 @@ impl Rollouts {
     }
 
     async fn reason_to_hold(&self, rollout: &Rollout) -> Result<Option<String>, AskError> {
-        if !rollout.is_stage_offered && !coordinator::is_scanned(&self.context, rollout).await? {
+        if !rollout.is_stage_offered && !rollout_stages::is_scanned(&self.context, rollout).await? {
             return Ok(Some("some devices of this stage have no offer yet".to_owned()));
         }
-        let (counts, failure) = coordinator::counts(&self.context.fleet, &[rollout.number]).await;
-        let progress = coordinator::progress(&self.context.fleet, rollout, &counts).await;
+        let (counts, failure) = rollout_stages::counts(&self.context.fleet, &[rollout.number]).await;
+        let progress = rollout_stages::progress(&self.context.fleet, rollout, &counts).await;
         failure.map_or_else(|| Ok(progress.reason_to_hold(&rollout.plan.stop)), Err)
     }
 
@@ -320,11 +320,14 @@ impl Rollouts {
     }
 
     async fn confirm_halt(&self, rollout: &Rollout) -> RestResult {
-        pass::stop(&self.context.fleet, rollout.number, rollout.revision).await.map_err(|error| {
-            let text =
-                format!("the change is saved, but a partition has not confirmed it yet ({error}); try again");
-            RestError::unavailable(text)
-        })?;
+        partition_pass::stop(&self.context.fleet, rollout.number, rollout.revision).await.map_err(
+            |error| {
+                let text = format!(
+                    "the change is saved, but a partition has not confirmed it yet ({error}); try again"
+                );
+                RestError::unavailable(text)
+            },
+        )?;
         self.respond(rollout).await
     }
 
@@ -452,12 +455,12 @@ impl Rollouts {
             return Vec::new();
         }
         let numbers: Vec<u64> = rollouts.iter().map(|rollout| rollout.number).collect();
-        let (counts, failure) = coordinator::counts(&self.context.fleet, &numbers).await;
+        let (counts, failure) = rollout_stages::counts(&self.context.fleet, &numbers).await;
         let (era, now_ms) = (self.context.fleet.era(), self.context.fleet.now_ms());
         let mut descriptions = Vec::new();
         for rollout in rollouts {
             let progress = match failure {
-                None => coordinator::progress(&self.context.fleet, rollout, &counts).await,
+                None => rollout_stages::progress(&self.context.fleet, rollout, &counts).await,
                 Some(_) => Progress::of(rollout.number, &counts),
             };
             descriptions.push(json!({

@@ -10,7 +10,7 @@ mod rollouts;
 mod tokens;
 mod updates;
 
-use super::model::{FALLBACKS_MAX, RETRIES_MAX, Rollout, first_id, next_id, rank};
+use super::stored_forms::{FALLBACKS_MAX, RETRIES_MAX, Rollout, first_id, next_id, rank};
 
 /// The stored form of a rollout, which includes that of an update.
 const ROLLOUT: &str = r#"{"name":"r","number":7,"id":1500001,"plan":{"update":"t7 2.0","target":"tags.a = 1","rate":"10/min","within":"1h","healthy":"tags.b = 2","window":{"from":"22:00","to":"05:00","zone":"Europe/Berlin"},"stages":[{"percent":0.5,"wait":"manual"},{"percent":10,"wait":"1d"},{"percent":100}],"stop":{"failedPercent":2,"minDevices":20},"downloadOrigin":"https://cdn"},"update":{"name":"t7","version":"2.0","fileName":"t7.swu","size":3,"sha256":"a","sha1":"b","md5":"c","manifest":"d.e.f","createdMs":1},"origin":"https://cdn","secret":"00","createdMs":2,"era":3,"status":"stopped","failure":"why","revision":4,"stage":1,"isStageOffered":true,"waitedMs":5,"restartedMs":6}"#;

@@ -15,7 +15,7 @@ use fleetline_updates::plan::Condition;
 use ring::hmac;
 use serde_json::{Value, json};
 
-use super::model::{Rollout, Update};
+use super::stored_forms::{Rollout, Update};
 
 /// The name of the property, in both sections.
 pub(super) const UPDATE: &str = "update";

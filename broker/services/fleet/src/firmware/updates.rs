@@ -35,7 +35,7 @@ use tokio::time::{sleep, timeout};
 
 use super::context::Context;
 use super::files::FileError;
-use super::model::{Rollout, Update, update_key};
+use super::stored_forms::{Rollout, Update, update_key};
 use crate::catalog::Snapshot;
 
 const UPDATES_MAX: usize = 1000;

@@ -38,7 +38,7 @@ use super::announcements::Announcements;
 use super::identities::{self, Identity, KEYS_PER_QUERY, Target};
 use super::job::{Job, Work};
 use crate::fleet::Fleet;
-use crate::pass::{Guard, Pace, RETRY, STEP_OPS_MAX, log_retry};
+use crate::partition_pass::{Guard, Pace, RETRY, STEP_OPS_MAX, log_retry};
 
 /// The open calls of one job in one partition.
 const CALLS_MAX: usize = 256;

@@ -11,7 +11,7 @@ use fleetline_query::{Filter, Table, quote};
 use fleetline_types::PartitionId;
 
 use crate::fleet::Fleet;
-use crate::pass::STEP_OPS_MAX;
+use crate::partition_pass::STEP_OPS_MAX;
 
 /// The identities that are read with one query. Their IDs must fit into its text.
 pub(super) const KEYS_PER_QUERY: usize = 50;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::named::Named;
 use crate::catalog::Snapshot;
-use crate::pass::PassSpec;
+use crate::partition_pass::PassSpec;
 
 /// The revision of every job's pass, because a job never starts again.
 pub(super) const REVISION: u64 = 1;

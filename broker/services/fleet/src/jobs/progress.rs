@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::job::{Job, REVISION, Status};
 use super::{Jobs, calls};
 use crate::fleet::Fleet;
-use crate::pass::{self, Position, log_retry};
+use crate::partition_pass::{self, Position, log_retry};
 
 /// The intervals between two checks. Short jobs end quickly, and long jobs cost little.
 const CHECKS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -191,7 +191,7 @@ pub(super) async fn watch(jobs: Arc<Jobs>, id: String, job: Arc<Job>) {
 async fn check(jobs: &Jobs, id: &str, job: &Job) -> Result<Progress, AskError> {
     let fleet = &jobs.fleet;
     // The positions are read first, so the statistics include the last step.
-    let positions = pass::positions(fleet, job.number).await?;
+    let positions = partition_pass::positions(fleet, job.number).await?;
     let progress = Progress { positions, statistics: statistics_of(fleet, job).await? };
     let now_ms = fleet.now_ms();
     let is_late =
@@ -220,7 +220,7 @@ async fn check(jobs: &Jobs, id: &str, job: &Job) -> Result<Progress, AskError> {
 /// Stops a job's pass in all partitions. A cancelled job has then ended, although calls in flight can still be answered.
 pub(super) async fn stop(jobs: &Jobs, id: &str, job: &Job) -> Result<(), AskError> {
     if !mutant("a cancelled job goes on") {
-        pass::stop(&jobs.fleet, job.number, REVISION).await?;
+        partition_pass::stop(&jobs.fleet, job.number, REVISION).await?;
     }
     if !job.is_cancelled() {
         return Ok(());

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::Jobs;
 use super::job::Job;
 use crate::catalog::Snapshot;
-use crate::pass::{self, RETRY, log_retry};
+use crate::partition_pass::{self, RETRY, log_retry};
 
 /// The jobs that run at the same time, apart from those that only wait for offline devices.
 pub(super) const BUSY_MAX: usize = 10;
@@ -149,7 +149,7 @@ async fn remove(jobs: &Jobs, id: &str, number: u64) -> Result<(), AskError> {
     fleet
         .in_all_partitions(|partition| fleet.devices.change(partition, Op::DropJob(DropJob { job: number })))
         .await?;
-    pass::remove(fleet, number).await?;
+    partition_pass::remove(fleet, number).await?;
     let remove = |job: Option<&Job>, _: &Snapshot<Job>| Ok(job.filter(|job| job.number != number).cloned());
     jobs.catalog.update(id, remove).await.map(drop)
 }

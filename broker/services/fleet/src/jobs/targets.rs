@@ -16,12 +16,12 @@ use super::identities::{self, Identity, Target};
 use super::job::{Job, Work};
 use super::named::PREDECESSOR;
 use super::{Jobs, calls, request};
-use crate::pass::{self, End, Item, Step, Steps};
+use crate::partition_pass::{self, End, Item, Step, Steps};
 
 /// Does a job's work in a partition that this node leads.
 pub(super) async fn run(jobs: Arc<Jobs>, partition: PartitionId, id: String, job: Arc<Job>) {
     let mut targets = Targets { jobs: &jobs, partition, id: &id, job: &job };
-    if pass::run_steps(&jobs.fleet, partition, job.pass(), &mut targets).await == End::Done {
+    if partition_pass::run_steps(&jobs.fleet, partition, job.pass(), &mut targets).await == End::Done {
         calls::run(&jobs.fleet, partition, &job).await;
     }
 }

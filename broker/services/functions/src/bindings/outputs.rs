@@ -15,7 +15,7 @@ use fleetline_bindings::outputs::{EFFECTS_MAX, Effect, Reader, items};
 use fleetline_values::parse_bool;
 use fleetline_worker::{Binding, HttpMessage, InvocationResult, Value};
 
-use crate::bindings::writes::Write;
+use crate::bindings::external_writes::Write;
 use crate::config::expression::Scope;
 use crate::config::spec::FunctionSpec;
 
@@ -45,7 +45,7 @@ pub(crate) fn produced(
     let mut all = Produced::default();
     for (name, value) in result.outputs {
         if name == STATE {
-            all.state = crate::bindings::state::changes(&value)?;
+            all.state = crate::bindings::keyed_state::changes(&value)?;
             continue;
         }
         // Outputs without a binding are dropped, as in the Azure Functions host.

@@ -16,7 +16,7 @@
 //!    the current settings, and then deletes only the epoch, version or instance that it has read.
 //! 3. A node may still run the app after the wait for it has ended. It then takes no partition and gives up no record
 //!    (`App::is_deleted`). It can still commit in a group with a name from a binding, but from feature level 4 on, a later app
-//!    keeps its state under other keys (`bindings/state.rs`).
+//!    keeps its state under other keys (`bindings/keyed_state.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep};
 
 use super::consumer_groups::unused_groups;
 use super::group_reservations;
-use crate::bindings::state::STATE;
+use crate::bindings::keyed_state::STATE;
 use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::ids::dead_letter_owner;

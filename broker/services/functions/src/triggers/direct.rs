@@ -12,9 +12,9 @@ use serde_json::{Map, Value as Json, json};
 
 use crate::app::{App, CallError, InvokeOptions};
 use crate::bindings::caller::Caller;
+use crate::bindings::external_writes;
 use crate::bindings::hub_outputs::HubOutputs;
 use crate::bindings::outputs::Produced;
-use crate::bindings::writes;
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::durable::ORCHESTRATOR_STATE_MARK;
 use crate::external::ExternalError;
@@ -113,12 +113,12 @@ async fn invoke(
         _ => CLIENT_RETRY_TIMEOUT,
     };
     let started = Instant::now();
-    writes::deliver(caller, &all.writes, &|| started.elapsed() >= retry_timeout).await.map_err(|error| {
-        match error {
+    external_writes::deliver(caller, &all.writes, &|| started.elapsed() >= retry_timeout).await.map_err(
+        |error| match error {
             ExternalError::Unavailable(reason) => CallError::NotRun(reason),
             ExternalError::Rejected(reason) => CallError::failed(reason),
-        }
-    })?;
+        },
+    )?;
     let deadline = Instant::now() + app.host.function_timeout;
     let appender = app.appenders.lock().pop().unwrap_or_default();
     let must_stop = || Instant::now() >= deadline;

@@ -20,7 +20,6 @@
 //! A function on a named stream has no device in its partition. Its checkpoint's entry holds only its state, and all
 //! outputs and poison records are delivered before that entry, at least once.
 
-mod attempt;
 mod batch;
 mod batch_size;
 mod checkpoint;
@@ -32,8 +31,9 @@ mod idle_letters;
 mod lag;
 mod member;
 mod partition;
-mod poison;
+mod poison_records;
 mod report;
+mod retries;
 mod scaler;
 
 use std::sync::Arc;

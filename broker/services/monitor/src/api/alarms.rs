@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 
 use super::lists::{ask_all, collect, parse_since, partitions_of, selection_for};
 use crate::alarm::Alarm;
+use crate::alarm_filter::{Selection, States};
 use crate::calls::{self, ACKNOWLEDGED_MAX, NewAlarm, Remark, Request, call, partition_of_alarm};
-use crate::selection::{Selection, States};
 
 pub(super) const BODY_BYTES_MAX: usize = 16 << 10;
 

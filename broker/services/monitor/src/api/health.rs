@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 
 use super::lists::{collect, parse_since, selection_for};
 use crate::alarm::Alarm;
+use crate::alarm_filter::{Selection, States};
 use crate::calls::{Reply, Request, call, has_monitors, partition_of};
-use crate::selection::{Selection, States};
 
 /// The default period of refused logins and abnormal disconnects.
 const DEFAULT_SINCE: &str = "24h";

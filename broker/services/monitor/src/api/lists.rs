@@ -9,8 +9,8 @@ use fleetline_values::{parse_duration, parse_time};
 use futures::future::join_all;
 
 use crate::alarm::Alarm;
+use crate::alarm_filter::Selection;
 use crate::calls::{Reply, Request, call, has_monitors, partition_of};
-use crate::selection::Selection;
 use crate::topics;
 
 /// A page of the largest alarms stays below the limit of a call between nodes.

@@ -13,7 +13,7 @@ use fleetline_hub::alarm_events::AlarmChange;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_routes::readings::Series;
 
-use super::ledger::Ledger;
+use super::incidents::Ledger;
 use crate::alarm::{Alarm, ClearReason, Kind, Transition};
 use crate::condition::{LatestValues, fingerprint};
 use crate::rules::{Facts, Rule, Rules, Test};

@@ -4,8 +4,8 @@ use fleetline_hub::devices::hub::AskError;
 
 use super::Monitor;
 use crate::alarm::{Alarm, Transition};
+use crate::alarm_filter::Selection;
 use crate::calls::{ACKNOWLEDGED_MAX, Answer, Failure, Remark, Reply, Request};
-use crate::selection::Selection;
 use crate::sources;
 
 impl Monitor {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use fleetline_dps::names::is_generated_scope;
 
 use super::*;
-use crate::groups;
+use crate::enrollment_groups;
 
 const COLLECTIONS: [(&str, &str); 2] =
     [("enrollments", "registrationId"), ("enrollmentGroups", "enrollmentGroupId")];
@@ -206,8 +206,8 @@ async fn stored_groups_are_read_and_limited() {
             r#""g{number}":{{"enrollmentGroupId":"G{number}","attestation":{{"type":"symmetricKey","symmetricKey":{{"primaryKey":"{KEY}","secondaryKey":"{KEY}"}}}}}}"#
         )
     };
-    let stored: Vec<String> = (0..groups::GROUPS_MAX).map(group).collect();
-    world.hub.put(groups::SETTING, format!("{{{}}}", stored.join(",")));
+    let stored: Vec<String> = (0..enrollment_groups::GROUPS_MAX).map(group).collect();
+    world.hub.put(enrollment_groups::SETTING, format!("{{{}}}", stored.join(",")));
     let operation = world.register(&world.device("pump", &derived(KEY, "pump"))).await.unwrap();
     assert_eq!(operation.registration_state.group(), Some("G0"));
     assert_eq!(world.call("PUT /enrollmentGroups/more", "", &with_keys(KEY)).await.status, 403);

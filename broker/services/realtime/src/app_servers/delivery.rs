@@ -11,11 +11,11 @@ use fleetline_types::NodeId;
 use tokio::task::coop::consume_budget;
 
 use super::{AppServers, SERVER_LOST};
+use crate::client_queue::{End, Pushed};
 use crate::framed_message::Outgoing;
 use crate::key::Key;
 use crate::log;
 use crate::member::Member;
-use crate::outbox::{End, Pushed};
 use crate::peer_messages::relay::{Item, Kind, outcome};
 use crate::registry::{Cause, JoinError, Leave};
 use crate::tunnel::Route;

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 
 use super::client_streams::{Ended, Uploads};
 use super::{Core, Done};
-use crate::events::{EventPayload, Reply};
+use crate::client_events::{EventPayload, Reply};
 
 /// The next step of a connection's task for its user's code.
 #[derive(Debug)]

@@ -213,7 +213,7 @@ impl LongPollingTask {
     fn gather_own(&mut self) {
         while let Some(bytes) = self.core.take_out() {
             if self.queue.push(bytes).is_err() {
-                self.core.member.outbox.end(crate::outbox::End::Slow);
+                self.core.member.outbox.end(crate::client_queue::End::Slow);
                 return;
             }
         }

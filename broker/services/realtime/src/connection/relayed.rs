@@ -16,8 +16,8 @@ use fleetline_realtime_protocol::{Message, Protocol};
 use futures::future::BoxFuture;
 
 use super::{Core, Phase};
+use crate::client_queue::End;
 use crate::log;
-use crate::outbox::End;
 
 /// The bytes that are forwarded at a time. The client isn't read while as many are waiting.
 const CHUNK_BYTES: usize = 64 << 10;

@@ -6,8 +6,8 @@
 //! | Event | Effect on that document |
 //! |---|---|
 //! | A persistent session or a share subscribes | It is created before the SUBACK. If that fails, `missed` creates it later. |
-//! | `keep` reads the sessions | It moves to the first offset that one of them needs. Trims before that offset read no session. |
-//! | `keep` finds no subscriber | It is deleted. |
+//! | `save_before_retention` reads the sessions | It moves to the first offset that one of them needs. Trims before that offset read no session. |
+//! | `save_before_retention` finds no subscriber | It is deleted. |
 //!
 //! Invariant: a trim of a device partition waits at most [`WAIT_MAX`] and one more attempt. `missed` reports the sessions that
 //! this leaves without copies. On a node that has missed the creation of the topic partitions, that time starts only when it has

@@ -18,10 +18,10 @@ use fleetline_types::{FEATURE_LEVEL, Offset, PartitionId, TimestampMs};
 use prost::Message as _;
 use serde_json::{Value, json};
 
-use super::forecast::{ends_of_logs, forecast};
-use super::review::{ReviewHistory, review};
+use super::limit_warnings::{ends_of_logs, forecast};
 use super::rows::{CheckedRow, Owner, PART_BYTES, QUEUES, Queue, Queued};
 use super::telemetry::{FORCED_COPY_TIME, WAIT_MAX, WATCHED_MIN_MS};
+use super::trim::{ReviewHistory, review};
 use crate::broker::Broker;
 use crate::clients::rows::ClientRow;
 use crate::delivery::tail::Subscriber;

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::salvage::{PublishDefect, is_publish, publish_head, salvage};
+use super::partial_packets::{PublishDefect, is_publish, publish_head, salvage};
 
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);

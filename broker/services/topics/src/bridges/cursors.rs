@@ -216,7 +216,7 @@ pub(crate) async fn delete_unused_cursors(
         let latest = latest.map_err(|_| HubError::Unavailable("the control group".to_owned()))??;
         tails.placement.refresh();
         if !is_used(&latest, &cursor.key) {
-            super::deletions::forget_all(devices, partition, &cursor.key).await?;
+            super::retained_deletions::forget_all(devices, partition, &cursor.key).await?;
             CURSORS.write(devices, partition, &cursor.key, Condition::tag(cursor.version), None).await?;
         }
     }

@@ -21,8 +21,8 @@ use tokio::sync::mpsc;
 
 use super::context::{BridgeContext, READ_BYTES, route};
 use super::cursors::BridgeCursorRow;
-use super::deletions::{self, is_deletion};
 use super::link::output_of;
+use super::retained_deletions::{self, is_deletion};
 use crate::delivery::records::messages;
 
 /// The pauses after errors of the hub itself.
@@ -93,7 +93,7 @@ impl Owner for BridgeOwner {
         for topic in senders(page.first) {
             let mut found = self.context.retained_message(&topic).await?;
             if found.is_none() {
-                found = deletions::find(&self.context, self.partition, &self.name, &topic).await?;
+                found = retained_deletions::find(&self.context, self.partition, &self.name, &topic).await?;
             }
             let Some(message) = found else { continue };
             if (from..next).contains(&message.offset) && self.is_exportable(&message) {

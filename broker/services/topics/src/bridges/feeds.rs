@@ -13,13 +13,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::context::{BridgeContext, importing_client};
-use super::copies::ExpectedCopies;
-use super::crossings::Crossings;
 use super::cursors::{BridgeCursor, BridgeCursorRow, open_cursors};
-use super::deletions::Listed;
 use super::exporter::{BridgeOwner, Event, Exporter, Job, is_covered, resend_only};
 use super::link::{Link, Request, output_of};
 use super::replaced_values::ReplacedValues;
+use super::retained_conflicts::Crossings;
+use super::retained_copies::ExpectedCopies;
+use super::retained_deletions::Listed;
 
 /// The state of a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,14 +28,14 @@ use super::context::{
     BridgeContext, BridgeError, IDLE_READ_TIMEOUT, READ_BYTES, importing_client, is_two_way, remote_topic,
     route,
 };
-use super::copies::ExpectedCopies;
-use super::deletions::{deletion, is_deletion};
 use super::exporter::{Job, bytes_of, is_covered};
 use super::feeds::{Exports, Feed, State};
 use super::import_writer::ImportWriter;
 use super::inbound::{Batches, Importer};
 use super::link::{Answer, check_portable, output_of};
-use super::loops::LoopDetector;
+use super::loop_detection::LoopDetector;
+use super::retained_copies::ExpectedCopies;
+use super::retained_deletions::{deletion, is_deletion};
 use super::subscriptions::Subscriptions;
 use crate::control_characters;
 use crate::delivery::records::messages;

@@ -15,7 +15,7 @@ use fleetline_topics::message::{self, USER_PROPERTIES_MAX};
 use fleetline_types::{PartitionId, TimestampMs};
 
 use super::context::route;
-use super::salvage::PublishDefect;
+use super::partial_packets::PublishDefect;
 use crate::control_characters::check_topic;
 use crate::topic_rules::placement::{Placement, changing};
 use crate::wire::{IncomingMessage, NumericProperties};

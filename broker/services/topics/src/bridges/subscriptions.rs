@@ -1,7 +1,7 @@
 //! A connection's subscriptions at the remote broker, one for each entry of `from`.
 //!
 //! The remote broker answers a subscription with copies of its retained messages, and No Local doesn't hold those back. Each
-//! connection asks for them, but only when it can compare them (`copies`). MQTT 3.1.1 can't subscribe without the copies, so there
+//! connection asks for them, but only when it can compare them (`retained_copies`). MQTT 3.1.1 can't subscribe without the copies, so there
 //! the whole subscription waits. A filter that is new to the session and matches no export gets its copies at once.
 //!
 //! A filter that the remote broker refuses is tried again, and doesn't affect the other filters.

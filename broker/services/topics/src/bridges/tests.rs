@@ -29,9 +29,9 @@ use super::client_id_and_filters::RemoteSession;
 use super::connection::{RemoteConnection, RemoteLimits};
 use super::context::{BridgeContext, BridgeError};
 use super::cursors::open_cursors;
-use super::deletions;
 use super::feeds::Exports;
 use super::forwarding::Bridge;
+use super::retained_deletions;
 use crate::service::{Topics, TopicsOptions};
 
 const NAME: &str = "cloud";
@@ -274,7 +274,7 @@ impl World {
     /// The length of the first page of the bridge's list.
     async fn listed_deletions(&self) -> usize {
         let devices = &*self.context.documents.devices;
-        deletions::page_after(devices, PartitionId::of_topics(0), NAME, None).await.unwrap().len()
+        retained_deletions::page_after(devices, PartitionId::of_topics(0), NAME, None).await.unwrap().len()
     }
 
     async fn open_exports(&self) -> Exports {
@@ -443,9 +443,9 @@ async fn the_list_of_deletions_has_the_limit_of_the_retained_messages() {
     world.trim(2).await;
     assert_eq!(world.listed_deletions().await, 2);
     let partition = PartitionId::of_topics(0);
-    deletions::keep(&world.context, partition, &(Offset(2)..Offset(4))).await.unwrap();
+    retained_deletions::keep(&world.context, partition, &(Offset(2)..Offset(4))).await.unwrap();
     assert_eq!(world.listed_deletions().await, 2);
-    let found = deletions::find(&world.context, partition, NAME, "a").await.unwrap();
+    let found = retained_deletions::find(&world.context, partition, NAME, "a").await.unwrap();
     assert_eq!(found.unwrap().offset, Offset(2));
 }
 

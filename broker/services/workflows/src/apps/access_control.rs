@@ -10,7 +10,7 @@ use fleetline_expression::Value;
 use fleetline_types::Feature;
 use fleetline_workflow::project::{ACCESS_CONTROL, ALLOWED_CALLERS, Problem, Project};
 
-use super::urls::Grant;
+use super::signed_urls::Grant;
 
 /// The address lists of one workflow.
 pub(crate) struct AccessControl {

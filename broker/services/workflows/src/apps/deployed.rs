@@ -11,8 +11,8 @@ use http::StatusCode;
 use super::access_control::AccessControl;
 use super::manifest::{Manifest, WorkflowState, find, internal, not_found};
 use super::package::Package;
+use super::signed_urls::Urls;
 use super::sources::Reading;
-use super::urls::Urls;
 
 /// All apps, as far as this node has loaded them.
 #[derive(Clone, Default)]

@@ -10,7 +10,7 @@ use fleetline_types::Feature;
 use fleetline_workflow::project::{File, parse_json};
 
 use super::manifest::{Keys, Manifest, WorkflowState};
-use super::urls::Urls;
+use super::signed_urls::Urls;
 use super::*;
 
 const ON_REQUEST: &str = r#"{"triggers":{"manual":{"type":"Request"}},"actions":{}}"#;

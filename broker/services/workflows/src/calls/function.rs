@@ -7,9 +7,9 @@ use fleetline_types::percent;
 use http::{HeaderMap, Method, Request};
 
 use super::content;
+use super::http_action::RESPONSE_BYTES_MAX;
 use super::outcome::{Failure, Outcome};
 use super::request::{from_inputs, query};
-use super::web::RESPONSE_BYTES_MAX;
 use crate::engine::ResponseMemory;
 
 /// The request for the inputs of a `Function` action.

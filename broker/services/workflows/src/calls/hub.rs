@@ -17,7 +17,7 @@ use fleetline_twins::query::Statement;
 use fleetline_types::partition_of_key;
 use fleetline_workflow::connectors::HubAction;
 
-use super::effect::{Effect, with_encoded};
+use super::hub_changes::{Effect, with_encoded};
 use super::outcome::{Failure, Outcome, done_with};
 use crate::engine::{ResponseMemory, parsed_bytes};
 

@@ -26,8 +26,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 
+use super::http_action::TIMEOUT;
 use super::outcome::Failure;
-use super::web::TIMEOUT;
 use crate::connections::smtp_port;
 
 /// After this time the server's next address is tried.

@@ -6,7 +6,7 @@ use fleetline_expression::Value;
 use fleetline_workflow::connectors::{ReceiveShape, Stream};
 
 use super::content::{first_of, path_argument};
-use super::effect::{Effect, with_encoded};
+use super::hub_changes::{Effect, with_encoded};
 use super::outcome::Failure;
 
 /// The records that an action sends.

@@ -6,8 +6,8 @@ use http::{HeaderMap, Method};
 use serde_json::json;
 
 use super::approval::{self, Choice};
-use super::effect::Effect;
 use super::hub::HubCall;
+use super::hub_changes::Effect;
 use super::mail::{self, Body};
 use super::{chat, content, html, request, stream};
 

@@ -9,7 +9,7 @@ use fleetline_runs::RunId;
 use fleetline_workflow::{Call, Outcome};
 use futures::future::BoxFuture;
 
-use super::responses::ResponseMemory;
+use super::response_memory::ResponseMemory;
 use crate::apps::App;
 
 /// Executes the calls of steps. Both methods run on a compute thread, outside the async runtime, and do no I/O.

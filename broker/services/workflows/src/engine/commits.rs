@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::planted::Bug;
+use super::planted_bugs::Bug;
 
 const IN_FLIGHT_MAX: usize = 4;
 /// Larger batches would delay the devices' entries behind them. A single submission can exceed this size.

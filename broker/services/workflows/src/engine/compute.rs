@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
-use super::slice::Slice;
+use super::time_slice::Slice;
 
 type Job = Box<dyn FnOnce() + Send>;
 

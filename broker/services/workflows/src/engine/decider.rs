@@ -14,7 +14,7 @@ use fleetline_devices::{DeviceReply, Op};
 use fleetline_runs::{RunHead, RunId, RunStatus};
 use futures::future::BoxFuture;
 
-use super::responses::{ResponseAdmission, RunResponses};
+use super::response_memory::{ResponseAdmission, RunResponses};
 
 /// The result of a [`Work`]. The engine passes it to the execution unchanged, and never stores it.
 pub(crate) type Payload = Box<dyn Any + Send>;

@@ -18,13 +18,13 @@ use futures::FutureExt;
 
 use super::alarm_notes::AlarmNotes;
 use super::caller::{CallContext, Prepared};
-use super::children::ChildCall;
+use super::child_runs::ChildCall;
 use super::decider::{Decision, Execution, Input, Payload, Work};
-use super::planted::Bug;
+use super::planted_bugs::Bug;
 use super::resources::{Deployed, Resources};
-use super::responses::{ResponseAdmission, ResponseMemory, RunResponses};
-use super::slice::Slice;
+use super::response_memory::{ResponseAdmission, ResponseMemory, RunResponses};
 use super::stored::Detail;
+use super::time_slice::Slice;
 
 /// A turn takes no further results, or no further device changes, once it has this many bytes of them.
 const BYTES_PER_TURN: usize = 512 << 10;

@@ -181,9 +181,9 @@ impl Leaders {
             };
         let mut tasks = JoinSet::new();
         tasks.spawn(timers::run(partition.clone()));
-        tasks.spawn(triggers::ticks::run(partition.clone()));
+        tasks.spawn(triggers::recurrence::run(partition.clone()));
         tasks.spawn(triggers::streams::run(partition.clone()));
-        tasks.spawn(triggers::collections::run(partition.clone()));
+        tasks.spawn(triggers::alarm_batches::run(partition.clone()));
         tasks.spawn(retention::run(partition.clone()));
         tasks.spawn(deletion::run(partition.clone()));
         publish.send_replace(Some(partition.clone()));

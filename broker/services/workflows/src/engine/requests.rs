@@ -18,13 +18,13 @@ use super::limits::Lease;
 use super::messages::{Answer, EngineError, Operation, Request, StartRequest, TriggerReport};
 use super::partition::{Message, Partition, changed, received};
 use super::resources::Deployed;
-use super::responses::{LARGE_VALUE_BYTES, parsed_bytes};
+use super::response_memory::{LARGE_VALUE_BYTES, parsed_bytes};
 use super::resubmit;
 use super::run::{ask, cancel, deliver};
 use super::start::{NewRuns, Origin, start};
 use super::stored::{self, CLOCK_ROW, Detail};
 use super::stream_progress::{Progress, with_lag};
-use super::triggers::collections;
+use super::triggers::alarm_batches;
 use super::turn::Run;
 
 /// How long a large input waits for the memory to parse it.
@@ -55,7 +55,7 @@ async fn execute(partition: &Arc<Partition>, request: Request) -> Result<Answer,
         Operation::Start(start) => return start_requested(partition, start, wait).await,
         Operation::Response(()) => return response(partition, request.run, wait).await,
         Operation::Triggers(()) => return trigger_reports(partition).await,
-        Operation::Collect(alarms) => collections::add(partition, alarms).await?,
+        Operation::Collect(alarms) => alarm_batches::add(partition, alarms).await?,
         Operation::Link(successor) => {
             partition.check_disk()?;
             let links = vec![Link { run: request.run, successor }];

@@ -14,8 +14,8 @@ use super::failures::Failures;
 use super::handle::Handle;
 use super::limits::{CallLimits, Limits, Memory};
 use super::messages::EngineError;
-use super::plans::Plans;
-use super::planted::Bug;
+use super::plan_cache::Plans;
+use super::planted_bugs::Bug;
 use super::stream_progress::StreamProgress;
 use crate::apps::{App, Apps, Workflow};
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use fleetline_runs::{Link, RunHead, RunId};
 use fleetline_workflow::Run;
 
-use super::children;
+use super::child_runs;
 use super::commits::Submission;
 use super::messages::{Answer, EngineError, Operation, StartRequest};
 use super::partition::{Partition, received};
@@ -76,7 +76,7 @@ pub(super) async fn execute(
 
 /// The successor of a parent calls the child workflow itself.
 async fn is_parent_resubmitted(partition: &Partition, child: &RunHead) -> Result<bool, EngineError> {
-    let Some(parent) = children::parent(child) else { return Ok(false) };
+    let Some(parent) = child_runs::parent(child) else { return Ok(false) };
     let parent = partition.resources.handle.runs(parent.partition()).head(parent).await?;
     Ok(parent.is_some_and(|parent| parent.successor.is_some()))
 }

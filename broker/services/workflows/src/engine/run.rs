@@ -24,9 +24,9 @@ use super::last_run;
 use super::limits::{Lease, PAUSE_MIN, is_large_run, run_bytes_max};
 use super::messages::{EngineError, Operation};
 use super::partition::{Ack, Message, Partition, State, received};
-use super::planted::Bug;
+use super::planted_bugs::Bug;
 use super::resources::Deployed;
-use super::responses::ResponseAdmission;
+use super::response_memory::ResponseAdmission;
 use super::stored::{self, Detail};
 use super::turn::{Cause, Run, Taken};
 

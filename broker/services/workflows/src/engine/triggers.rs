@@ -1,10 +1,10 @@
 //! The triggers that start runs without a request: schedules, and records of the hub's partitions.
 
-pub(super) mod collections;
+pub(super) mod alarm_batches;
 pub(super) mod named_streams;
 pub(super) mod records;
+pub(super) mod recurrence;
 pub(super) mod streams;
-pub(super) mod ticks;
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use super::start::{NewRuns, Origin};
 pub(super) fn any_in(resources: &Resources, partition: PartitionId) -> bool {
     let enabled = resources.enabled();
     enabled.iter().any(|deployed| {
-        records::reads(deployed, partition) || ticks::is_scheduled(resources, deployed, partition)
+        records::reads(deployed, partition) || recurrence::is_scheduled(resources, deployed, partition)
     })
 }
 

@@ -14,7 +14,7 @@ use prost::Message;
 
 use super::compute::isolated;
 use super::decider::{Decision, Execution, Input};
-use super::planted::Bug;
+use super::planted_bugs::Bug;
 use super::stored::{self, Detail};
 
 /// The encoded turns of one submission. With their plan, they must fit into a commit.

@@ -3,10 +3,10 @@
 use fleetline_state::{KeyKind, StateBatch, StateError};
 
 use super::Applied;
-use crate::bookkeeping::always_has_room;
 use crate::command::{Condition, DeviceReply};
 use crate::document::{Emit, PutDocument};
 use crate::error::DeviceError;
+use crate::hub_documents::always_has_room;
 use crate::rows::DocumentRow;
 use crate::state::DeviceState;
 use crate::twin_history;

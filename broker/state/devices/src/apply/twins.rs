@@ -10,9 +10,9 @@ use serde_json::{Map, Value, json};
 use super::Applied;
 use super::events::EventKind;
 use crate::command::{DeviceReply, PatchReported, PatchTwin, Report};
-use crate::conditions::check_tag;
 use crate::effect::{Effect, Wake};
 use crate::error::DeviceError;
+use crate::etag_conditions::check_tag;
 use crate::rows::{DesiredChange, DeviceKey, TwinRow};
 use crate::state::{DeviceState, Fail, missing};
 

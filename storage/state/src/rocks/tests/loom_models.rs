@@ -13,8 +13,8 @@ use self::shard::{Shard, Turn};
 use crate::rocks::write_coalescing;
 use crate::{KeyKind, StateBatch};
 
-/// The calls of `rocks::sync`, on loom's types.
-mod sync {
+/// The calls of `rocks::locks`, on loom's types.
+mod locks {
     pub(super) use loom::sync::{Mutex, MutexGuard};
 
     pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

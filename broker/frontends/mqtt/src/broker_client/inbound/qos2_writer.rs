@@ -17,7 +17,7 @@ use fleetline_topics_service::wire::IncomingMessage;
 use fleetline_types::{PartitionId, TimestampMs};
 
 use crate::broker_client::pending_calls::PendingCalls;
-use crate::close::Close;
+use crate::close_reason::Close;
 
 /// The size limit of the QoS 2 messages that wait for earlier log entries.
 const QOS2_BYTES_MAX: usize = 1 << 20;

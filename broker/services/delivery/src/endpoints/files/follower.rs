@@ -18,7 +18,7 @@ use super::typed_value::check_types;
 use super::upload::Upload;
 use super::{FileEndpoint, PLANS, Plan};
 use crate::destination::Failure;
-use crate::selection::Selection;
+use crate::route_matching::Selection;
 use crate::source::Source;
 
 const READ_BYTES: u64 = 1 << 20;

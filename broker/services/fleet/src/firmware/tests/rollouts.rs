@@ -7,7 +7,7 @@ use fleetline_hub::outbound::PAUSED_SETTING;
 use serde_json::json;
 
 use super::kit::{Cluster, IMAGE, pass_minutes, sha256};
-use crate::firmware::model::rank;
+use crate::firmware::stored_forms::rank;
 use crate::testkit::{create, until};
 
 /// The devices in the first `percent` of the rollout `r`.

@@ -10,7 +10,7 @@ use fleetline_iothub::time::format_time;
 use fleetline_worker::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::bindings::writes::{Action, Write};
+use crate::bindings::external_writes::{Action, Write};
 use crate::config::expression::Scope;
 use crate::config::external_binding::ExternalBinding;
 use crate::external::connection::Service;

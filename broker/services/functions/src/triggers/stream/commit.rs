@@ -12,7 +12,7 @@ use fleetline_runtime::retry::is_transient;
 use fleetline_types::PartitionId;
 
 use super::{Stop, StreamFunction};
-use crate::bindings::state::require_current_versions;
+use crate::bindings::keyed_state::require_current_versions;
 
 /// The outcome of a commit.
 #[derive(Debug, PartialEq, Eq)]

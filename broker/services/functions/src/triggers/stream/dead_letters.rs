@@ -7,7 +7,7 @@
 //!
 //! Invariant: a dead letter is stored before the checkpoint passes its record, and is deleted after its outputs are delivered.
 //!
-//! Not here: the commands, the quotas and the expiry (`broker/services/delivery`), and the copy in the stream (`poison`).
+//! Not here: the commands, the quotas and the expiry (`broker/services/delivery`), and the copy in the stream (`poison_records`).
 
 mod output;
 

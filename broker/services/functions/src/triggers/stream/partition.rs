@@ -26,17 +26,17 @@ use fleetline_worker::LogLevel;
 use futures::future::{join, join_all};
 use tokio::sync::mpsc;
 
-use super::attempt::{Attempted, Job, attempt};
 use super::batch::{Cursor, Filled, RecordBatch};
 use super::batch_size::BatchSize;
 use super::checkpoint::Checkpoint;
 use super::commit::Owner;
 use super::dead_letters::{DeadLetters, Resent};
-use super::{Stop, StreamFunction, poison};
+use super::retries::{Attempted, Job, attempt};
+use super::{Stop, StreamFunction, poison_records};
+use crate::bindings::external_writes::{self, Write};
 use crate::bindings::hub_outputs::{Delay, HubOutputs, Rejected};
+use crate::bindings::keyed_state::KeyedState;
 use crate::bindings::records::{Origin, StreamRecord};
-use crate::bindings::state::KeyedState;
-use crate::bindings::writes::{self, Write};
 use crate::config::host_json::Initial;
 use crate::config::spec::StreamKind;
 use crate::external::ExternalError;
@@ -303,12 +303,17 @@ impl Run {
         if !self.dead_letters.add(records, reason, &self.stop).await {
             return Err(Ended::Released);
         }
-        let mut own =
-            poison::emits(&function.origin(), self.partition, records, reason, function.core.now_ms());
+        let mut own = poison_records::emits(
+            &function.origin(),
+            self.partition,
+            records,
+            reason,
+            function.core.now_ms(),
+        );
         if let Some(stream) = &function.trigger.named_stream {
             // Readers of a named stream see every record, so poison records go to the device stream.
             let at = PartitionId(self.partition.index() % function.core.devices.partitions().max(1));
-            let change = |op| Outside::Change(at, Box::new(poison::of_stream(op, stream)));
+            let change = |op| Outside::Change(at, Box::new(poison_records::of_stream(op, stream)));
             let changes = std::mem::take(&mut own).into_iter().map(change).collect();
             self.deliver(changes).await?;
         }
@@ -347,7 +352,7 @@ impl Run {
     /// Delivers the outputs for external services. The inner error is the reason why a service has rejected an output.
     async fn try_write(&self, writes: &[Write]) -> Result<Result<(), String>, Ended> {
         let StreamFunction { core, app, spec, stats, .. } = self.function.as_ref();
-        match writes::deliver(caller(app, spec), writes, &|| self.stop.is_set()).await {
+        match external_writes::deliver(caller(app, spec), writes, &|| self.stop.is_set()).await {
             Ok(()) => Ok(Ok(())),
             Err(ExternalError::Unavailable(_)) => Err(Ended::Released),
             Err(ExternalError::Rejected(reason)) => {

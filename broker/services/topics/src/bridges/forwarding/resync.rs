@@ -5,7 +5,7 @@
 //! retention. It also fetches the remote broker's retained messages, whose changes the bridge misses if they have QoS 0 or
 //! overflow its queue. Imports continue in all stages.
 //!
-//! The hub's changes are exported before that comparison (`copies`). Its unchanged values of two-way topics are exported after it,
+//! The hub's changes are exported before that comparison (`retained_copies`). Its unchanged values of two-way topics are exported after it,
 //! unless the remote broker has replaced them.
 
 use std::time::Duration;
@@ -18,9 +18,9 @@ use tokio::time::Instant;
 
 use super::super::connection::{RemoteConnection, echoes};
 use super::super::context::{BridgeError, imported_filter, is_two_way, remote_topic, route};
-use super::super::copies::ExpectedCopies;
-use super::super::deletions;
 use super::super::feeds::{Feed, State};
+use super::super::retained_copies::ExpectedCopies;
+use super::super::retained_deletions;
 use super::Bridge;
 use crate::retained::cursor::RetainedCursor;
 
@@ -365,7 +365,7 @@ impl Bridge<'_> {
     pub(super) async fn delete_again(&mut self, outdated: Vec<String>) -> Result<(), BridgeError> {
         for topic in outdated {
             if self.context.retained_message(&topic).await?.is_none()
-                && let Some(deletion) = deletions::deletion(&topic, Offset(0), self.context.now())
+                && let Some(deletion) = retained_deletions::deletion(&topic, Offset(0), self.context.now())
             {
                 self.in_flight.add_correction(self.context.tails.placement.partition_of(&topic), deletion);
             }
@@ -381,19 +381,19 @@ impl Bridge<'_> {
         for feed in &mut self.exports.feeds {
             let Some(mut done) = feed.deletions.take() else { continue };
             let partition = feed.cursor.partition();
-            let page = deletions::page_after(devices, partition, self.name, done.last()).await?;
+            let page = retained_deletions::page_after(devices, partition, self.name, done.last()).await?;
             // A deletion in the backlog of its topic stays listed, because it is exported when that backlog is read.
             done.retain(|listed| {
                 listed.value.offset < feed.first.0 && !feed.parked.has_backlog(&listed.value.topic)
             });
-            deletions::forget(devices, partition, &done).await?;
+            retained_deletions::forget(devices, partition, &done).await?;
             for listed in &page {
                 let (topic, offset) = (&listed.value.topic, Offset(listed.value.offset));
                 if offset < feed.first
                     && self.remote.broker_limits.retains
                     && context.retained_message(topic).await?.is_none()
                 {
-                    feed.queued.extend(deletions::deletion(topic, offset, context.now()));
+                    feed.queued.extend(retained_deletions::deletion(topic, offset, context.now()));
                 }
             }
             feed.deletions = (!page.is_empty()).then_some(page);

@@ -226,7 +226,7 @@ async fn a_message_of_the_log_is_late_after_a_later_waiting_message() {
     let (link, mut requests) = Link::new(world.context.documents.devices.clone());
     let partition = PartitionId::of_topics(0);
     for (offset, is_parked, is_late) in [(9, true, true), (8, false, true), (10, false, false)] {
-        let message = deletions::deletion("valve", Offset(offset), world.context.now()).unwrap();
+        let message = retained_deletions::deletion("valve", Offset(offset), world.context.now()).unwrap();
         let outputs = [output_of(partition, &message)];
         let batch = Batch { is_resend: is_parked, is_parked, ..Batch::new(partition, &outputs) };
         let answering = async {

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::kit::*;
 use crate::engine::limits::Limits;
-use crate::engine::planted::{Bug, PLANTED};
+use crate::engine::planted_bugs::{Bug, PLANTED};
 
 /// The number of records, and of requests.
 const INPUTS: u64 = 12;

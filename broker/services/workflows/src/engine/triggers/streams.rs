@@ -18,7 +18,7 @@ use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::collections;
+use super::alarm_batches;
 use super::records::{Event, hub_triggers, reads};
 use crate::apps::Source;
 use crate::engine::commits::{Background, Submission};
@@ -26,7 +26,7 @@ use crate::engine::compute::isolated;
 use crate::engine::interpreter::TurnHost;
 use crate::engine::messages::{CollectedAlarm, EngineError};
 use crate::engine::partition::{Partition, TriggerUpdate, changed, received};
-use crate::engine::planted::Bug;
+use crate::engine::planted_bugs::Bug;
 use crate::engine::resources::Deployed;
 use crate::engine::start::{NewRuns, Origin, admit, capacity, take_first_turns};
 use crate::trigger_state::RecordMark;
@@ -296,7 +296,7 @@ impl Subscriber {
             Some(CollectedAlarm { record, body })
         };
         let alarms = matches.into_iter().filter_map(alarm).collect();
-        self.hand_over = Some((collections::hand_over(partition, &self.deployed, alarms), next));
+        self.hand_over = Some((alarm_batches::hand_over(partition, &self.deployed, alarms), next));
     }
 
     fn has_handed_over(&self) -> bool {

@@ -8,9 +8,9 @@ use tokio::sync::mpsc;
 
 use super::{Checked, Ended, GivenUp, Run};
 use crate::bindings::records::StreamRecord;
-use crate::triggers::stream::attempt::attempt_without_retries;
 use crate::triggers::stream::batch::Filled;
 use crate::triggers::stream::dead_letters::{Resent, target};
+use crate::triggers::stream::retries::attempt_without_retries;
 
 impl Run {
     /// Processes resent dead letters until the next batch has been read.
