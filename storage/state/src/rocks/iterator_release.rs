@@ -3,7 +3,10 @@
 //! RocksDB holds its database mutex while an atomic flush syncs the directory, and it needs that mutex to release an iterator.
 //! Most readers run on the async runtime. On a slow disk, one short scan would stop the node's heartbeats for a whole sync.
 //!
-//! A reader still waits when [`QUEUE_MAX`] iterators are queued, and during a flush that RocksDB starts by itself.
+//! A reader still waits for that sync in three cases:
+//! - Its thread hasn't read the column family since the flush began. RocksDB then needs the mutex for the new memtable.
+//! - [`QUEUE_MAX`] iterators are queued.
+//! - RocksDB has started the flush by itself.
 
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
