@@ -28,8 +28,14 @@ use crate::tools::run;
 /// The longest time for anything that the product must do.
 pub const WAIT_LIMIT: Duration = Duration::from_secs(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const OPTIONS: [&str; 4] =
-    ["env", "FLEETLINE_LOG_SEGMENT=4 MiB", "FLEETLINE_FLUSH_EVERY=2s", "FLEETLINE_DISK_RESERVE=64 MiB"];
+/// With the default `catch_up_log`, a stopped node would catch up from the log, and the episodes with snapshots would test nothing.
+const OPTIONS: [&str; 5] = [
+    "env",
+    "FLEETLINE_LOG_SEGMENT=4 MiB",
+    "FLEETLINE_FLUSH_EVERY=2s",
+    "FLEETLINE_DISK_RESERVE=64 MiB",
+    "FLEETLINE_CATCH_UP_LOG=1 MiB",
+];
 /// `fleetline recover` makes about so many syncs.
 const RECOVERY_SYNCS: u64 = 30;
 
