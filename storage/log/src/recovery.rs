@@ -569,10 +569,13 @@ mod tests {
             let before = disk.contents(&segment_path(Path::new("/log"), 1));
             let clock = Arc::new(ManualClock::new(TimestampMs(0)));
             let opened = SegLog::open(Arc::new(disk.clone()), clock, LogOptions::new("/log"));
-            assert_eq!(disk.contents(&segment_path(Path::new("/log"), 1)), before);
             match opened {
+                // An open log deletes this empty segment at any time.
                 Ok(_) => assert!(opens, "kind {kind}"),
-                Err(error) => assert!(!opens && error.to_string().contains("upgrade this node"), "{error}"),
+                Err(error) => {
+                    assert!(!opens && error.to_string().contains("upgrade this node"), "{error}");
+                    assert_eq!(disk.contents(&segment_path(Path::new("/log"), 1)), before);
+                }
             }
         }
     }
