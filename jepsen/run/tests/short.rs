@@ -44,6 +44,25 @@ fn a_short_campaign_is_valid() {
     }
 }
 
+/// The power fails soon after the nodes have unpacked the app.
+#[test]
+fn a_function_runs_after_a_power_cut() {
+    let report = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let output = jepsen()
+        .args(["run", "--rounds", "1", "--rate", "5000", "--functions"])
+        .args(["--nemesis", "power-all", "--no-time-limits", "--report"])
+        .arg(report.path())
+        .output()
+        .unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let line: serde_json::Value = serde_json::from_str(text.lines().last().unwrap_or_default()).unwrap();
+    if line["not_run"].as_array().is_some_and(|faults| !faults.is_empty()) {
+        return eprintln!("skipped: this machine can't cut the power of a node: {}", line["not_run"]);
+    }
+    assert!(output.status.success() && line["verdict"] == "valid", "{line:#}");
+    assert_eq!(line["faults"]["power-all"], 1, "{line:#}");
+}
+
 /// Messages of QoS 2 come once and in order, though nodes are killed meanwhile.
 #[test]
 fn messages_come_once() {

@@ -4,7 +4,7 @@
 //! 1. Nothing is written outside the given directory. Entries must be regular files or directories with relative
 //!    names. A link, a device, an absolute name or `..` rejects the whole archive.
 //! 2. Bytes and entries are limited while they are read, whatever their headers say.
-//! 3. The directory appears atomically, by a rename at the end.
+//! 3. The directory appears atomically, by a rename after its files are synced. A power cut can't leave it with empty files.
 //!
 //! These functions block, so call them on a blocking thread.
 
@@ -94,10 +94,21 @@ pub(crate) fn unpack(
         return Ok(());
     }
     fs::create_dir_all(&unfinished)?;
-    let outcome = unpack_into(content, &unfinished, limits).and_then(|root| Ok(fs::rename(root, folder)?));
+    let outcome = unpack_into(content, &unfinished, limits).and_then(|root| {
+        sync_files(&root)?;
+        Ok(fs::rename(root, folder)?)
+    });
     // If this fails, the next call removes the leftovers.
     drop(fs::remove_dir_all(&unfinished));
     outcome
+}
+
+/// Syncs the whole file system, because a sync for each of an app's thousands of files would take far longer.
+fn sync_files(folder: &Path) -> io::Result<()> {
+    let folder = fs::File::open(folder)?;
+    #[cfg(target_os = "linux")]
+    rustix::fs::syncfs(&folder)?;
+    folder.sync_all()
 }
 
 /// Removes an unpacked directory. Nobody finds it partly removed.
