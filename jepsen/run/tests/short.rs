@@ -61,6 +61,11 @@ fn a_function_runs_after_a_power_cut() {
     }
     assert!(output.status.success() && line["verdict"] == "valid", "{line:#}");
     assert_eq!(line["faults"]["power-all"], 1, "{line:#}");
+    // The verdict alone would also be valid if only a node that unpacks the app after the cut could start it.
+    let starts = ["n1.log", "n2.log", "n3.log"].map(|file| {
+        std::fs::read_to_string(report.path().join(file)).unwrap().matches("a component is ready").count()
+    });
+    assert!(starts.iter().any(|count| *count >= 2), "no node has started the app again: {starts:?}");
 }
 
 /// Messages of QoS 2 come once and in order, though nodes are killed meanwhile.
