@@ -319,11 +319,46 @@ impl<IO: Stream> IoLoop<IO> {
                 Err(_) => Poll::Ready(()),
             });
             drop(tokio::time::timeout(LINGER, write).await);
+        } else if front.shared.has_half_closed() {
+            let output = std::mem::take(front.shared.engine.output());
+            let close = tokio::time::timeout(Front::CLOSE_TIMEOUT, half_close(wire, &output));
+            return drop(tokio::join!(close, finish(&mut front)));
         } else {
             wire.finish(front.shared.engine.output(), Front::CLOSE_TIMEOUT).await;
         }
         drop(wire);
         finish(&mut front).await;
+    }
+}
+
+/// Ends the output, and reads until the client closes its socket. Unread input would reset the connection.
+async fn half_close<IO: Stream>(mut wire: Wire<IO>, output: &[u8]) {
+    wire.finish(output, Front::CLOSE_TIMEOUT).await;
+    let mut discard = Discard(wire);
+    poll_fn(|cx| match socket_io::poll_read(&mut discard, cx) {
+        Ok(_) => Poll::Pending,
+        Err(_) => Poll::Ready(()),
+    })
+    .await;
+}
+
+/// Ignores all input.
+struct Discard<IO>(Wire<IO>);
+
+impl<IO: Stream> InputHandler for Discard<IO> {
+    type Io = IO;
+    type End = Broken;
+
+    fn wire(&mut self) -> &mut Wire<IO> {
+        &mut self.0
+    }
+
+    fn has_room(&self) -> bool {
+        true
+    }
+
+    fn received(&mut self, _: &[u8], _: &mut Context<'_>) -> Result<(), Broken> {
+        Ok(())
     }
 }
 

@@ -48,6 +48,7 @@ pub(crate) struct Shared {
     is_stopping: bool,
     has_sent_close: bool,
     has_hung_up: bool,
+    has_half_closed: bool,
 }
 
 impl Shared {
@@ -68,6 +69,7 @@ impl Shared {
             is_stopping: false,
             has_sent_close: false,
             has_hung_up: false,
+            has_half_closed: false,
         }
     }
 
@@ -181,6 +183,8 @@ impl Shared {
     /// Ends the connection for a temporary cause, in a way after which the client connects again. This is the only way to do so.
     ///
     /// An Event Hubs client gets only `close`. After `end`, its Node SDK would wait for its retry delay of 30 seconds.
+    /// The stream ends right after `close`. Otherwise that SDK may reconnect first, and take the late end for a fatal error of its
+    /// new connection. It would then resume at its last checkpoint or its start position.
     ///
     /// A connection with other service links gets an `end` for each session, and then `close`:
     /// - Without `end`, the Node service SDK detaches its links, and waits 45 seconds for answers. It takes the error from `end`,
@@ -202,7 +206,11 @@ impl Shared {
         }
         let error = Error::new(condition::CONNECTION_FORCED, cause);
         match client {
-            ClientKind::EventHubs => self.engine.close(Some(error)),
+            ClientKind::EventHubs => {
+                self.has_half_closed = true;
+                self.engine.close(Some(error));
+                self.engine.hang_up();
+            }
             ClientKind::Service => {
                 self.engine.end_sessions_and_close(&Error::new(condition::DETACH_FORCED, cause), error);
             }
@@ -222,6 +230,11 @@ impl Shared {
     /// Whether the connection was interrupted without `close`.
     pub(crate) fn has_hung_up(&self) -> bool {
         self.has_hung_up
+    }
+
+    /// Whether the connection was interrupted with `close`, and doesn't wait for the client's `close`.
+    pub(crate) fn has_half_closed(&self) -> bool {
+        self.has_half_closed
     }
 
     /// The node stops. From now on the connection takes no new work.

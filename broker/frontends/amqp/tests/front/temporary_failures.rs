@@ -1,10 +1,13 @@
 //! A temporary failure gets an answer after which the SDKs try again.
 
+use std::time::Duration;
+
 use fleetline_amqp::performative::{Attach, Performative, Role};
 use fleetline_amqp::terminus::Target;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::devices::revocation;
 use fleetline_hub::stream::HubError;
+use tokio::time::Instant;
 
 use crate::integration::client::{Client, Wish, data};
 use crate::integration::consumers::{address, consumer};
@@ -58,6 +61,19 @@ async fn a_service_gets_the_same_end_from_a_stop_and_from_a_lost_lease() {
         let expected = if is_consumer { &expected[2..] } else { &expected[..] };
         assert_eq!(last_frames(&mut client, 1).await, expected, "is_stop: {is_stop}");
     }
+}
+
+/// The Node SDK reconnects as soon as it has read `close`, so the end of the stream must not wait for its answer.
+#[tokio::test(start_paused = true)]
+async fn the_stream_of_an_event_hubs_client_ends_right_after_close() {
+    let world = World::new().await;
+    let mut client = consumer(&world).await;
+    client.try_attach(0, Role::Receiver, &address(0), Wish::default()).await.unwrap();
+    world.context.stop();
+    client.find(|seen| matches!(seen.performative, Performative::Close(_)).then_some(())).await;
+    let closed_at = Instant::now();
+    assert_eq!(client.closed().await, "end of stream");
+    assert_eq!(closed_at.elapsed(), Duration::ZERO);
 }
 
 /// The request must stay unsettled. Otherwise the Node SDK's `open` never returns.
