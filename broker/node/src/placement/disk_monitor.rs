@@ -31,7 +31,7 @@ const CURRENT_TICKS: usize = 8;
 /// A disk has recovered after this many ticks without an overdue sync.
 const RECOVERY_TICKS: usize = 80;
 /// A disk is persistently slow if [`SLOW_SYNCS_MIN`] syncs of the recovery period were still pending at this age.
-const SLOW_SYNC: Duration = TICK.saturating_mul(3);
+pub(super) const SLOW_SYNC: Duration = TICK.saturating_mul(3);
 const SLOW_SYNCS_MIN: usize = 4;
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 const TEST_WRITE_INTERVAL: Duration = Duration::from_secs(5);

@@ -9,6 +9,7 @@
 //! 2. If the target doesn't take over in time, the other voters are asked.
 //! 3. After a failed transfer, balancing leaves that node alone for a while, in all groups.
 //! 4. Balancing skips an active group while its peers answer so slowly that a transfer would take too long.
+//!    `reconcile` does the same while the disks are slow.
 //!
 //! A planned transfer first lets the partition's open calls finish. A transfer off a faulty node doesn't wait.
 

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_cluster::leadership::Comparison;
+use fleetline_cluster::leadership::{Comparison, Conditions};
 use fleetline_cluster::placement::control_voters_avoiding;
 use fleetline_cluster::reconcile::{Observed, ReconcileStep, next_step};
 use fleetline_cluster::{ControlCommand, ControlState, Placement};
@@ -24,6 +24,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::control_group::Control;
+use crate::placement::disk_monitor::SLOW_SYNC;
 use crate::placement::intervals::{Pace, ticks};
 use crate::placement::leader_transfer::LeaderTransfers;
 use crate::placement::learners::Learners;
@@ -225,7 +226,7 @@ impl Reconciler {
     /// Whether a transfer that only balances the load should be made now.
     async fn can_balance(&self, group: &Group, target: NodeId, voters: &[NodeId]) -> bool {
         self.conditions.refresh_disk(target).await;
-        self.conditions.current().compare(self.driver.node(), target, voters) == Comparison::Same
+        allows_balancing(&self.conditions.current(), self.driver.node(), target, voters)
             && self.transfers.is_ready(group, target).await
     }
 
@@ -266,6 +267,13 @@ impl Reconciler {
     }
 }
 
+/// Whether `target` is as good a leader as `leader`, and their disks are not both slow. A transfer needs several syncs in a
+/// row, and the group accepts no writes meanwhile.
+fn allows_balancing(conditions: &Conditions, leader: NodeId, target: NodeId, voters: &[NodeId]) -> bool {
+    let is_slow = |node| conditions.disks.get(&node).is_some_and(|disk| disk.slowest_sync >= SLOW_SYNC);
+    conditions.compare(leader, target, voters) == Comparison::Same && !(is_slow(leader) && is_slow(target))
+}
+
 /// The nodes that answer a probe, including this node. An open connection proves nothing: a frozen process keeps its
 /// connections, and would get its leadership back right after losing it.
 pub(super) async fn alive(driver: &Driver, nodes: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
@@ -277,6 +285,7 @@ pub(super) async fn alive(driver: &Driver, nodes: impl Iterator<Item = NodeId>) 
 
 #[cfg(test)]
 mod tests {
+    use fleetline_cluster::leadership::DiskCondition;
     use fleetline_log::NodeLog;
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 
@@ -330,6 +339,20 @@ mod tests {
         while !successor.is_leader() {
             reconciler.do_step(&leader, &leader.status(), &desired, &none, &OnceCell::new()).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    #[test]
+    fn balancing_waits_while_both_disks_are_slow() {
+        let voters = [NodeId(1), NodeId(2)];
+        for (millis, expected) in
+            [([0, 0], true), ([500, 500], true), ([1000, 0], true), ([1000, 750], false), ([0, 2000], false)]
+        {
+            let disks = millis
+                .map(|ms| DiskCondition { slowest_sync: Duration::from_millis(ms), ..Default::default() });
+            let conditions =
+                Conditions { disks: voters.into_iter().zip(disks).collect(), ..Default::default() };
+            assert_eq!(allows_balancing(&conditions, voters[0], voters[1], &voters), expected, "{millis:?}");
         }
     }
 
