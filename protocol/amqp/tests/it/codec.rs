@@ -7,7 +7,9 @@ use fleetline_amqp::message::{FORMAT_BATCH, Header, Message, MessageWriter, Prop
 use fleetline_amqp::performative::{Begin, Detach, Disposition, Flow, Open, Performative, Role, Transfer};
 use fleetline_amqp::value::Value;
 use fleetline_amqp::{DeliveryState, Writer};
+use proptest::option;
 use proptest::prelude::*;
+use proptest::sample::select;
 use serde_amqp::{from_slice, to_vec};
 
 use crate::integration::kit::{attach, leak};
@@ -92,6 +94,30 @@ fn ours(performative: &Performative<'_>) -> Vec<u8> {
     out
 }
 
+/// The other crate leaves out a limit that has its default value. In AMQP, that is the largest value of the limit's type.
+fn without_default_limits(mut performative: Performative<'_>) -> Performative<'_> {
+    match &mut performative {
+        Performative::Open(open) => {
+            open.max_frame_size.take_if(|size| *size == u32::MAX);
+            open.channel_max.take_if(|channel| *channel == u16::MAX);
+        }
+        Performative::Begin(begin) => {
+            begin.handle_max.take_if(|handle| *handle == u32::MAX);
+        }
+        _ => {}
+    }
+    performative
+}
+
+/// Any number, but often a boundary: these have their own encodings, or are defaults.
+fn uint() -> impl Strategy<Value = u32> {
+    prop_oneof![any::<u32>(), select(&[0, 1, 255, 256, u32::MAX])]
+}
+
+fn ushort() -> impl Strategy<Value = u16> {
+    prop_oneof![any::<u16>(), select(&[0, 1, 255, 256, u16::MAX])]
+}
+
 /// There, through the other crate, and back.
 macro_rules! around {
     ($type:ty, $performative:expr) => {{
@@ -101,7 +127,7 @@ macro_rules! around {
         let back = to_vec(&read).unwrap();
         let mut input = &back[..];
         let again = Performative::read(&mut input);
-        prop_assert_eq!(again.as_ref(), Ok(&performative), "{:02x?}", back);
+        prop_assert_eq!(again, Ok(without_default_limits(performative.clone())), "{:02x?}", back);
         let mut input = &bytes[..];
         prop_assert_eq!(Performative::read(&mut input), Ok(performative.clone()));
     }};
@@ -128,8 +154,8 @@ proptest! {
     }
 
     #[test]
-    fn transfers(handle: u32, id: u32, tag in proptest::collection::vec(any::<u8>(), 0..=32),
-                 settled: bool, more: bool, aborted: bool, format: u32) {
+    fn transfers(handle in uint(), id in uint(), tag in proptest::collection::vec(any::<u8>(), 0..=32),
+                 settled: bool, more: bool, aborted: bool, format in uint()) {
         around!(theirs::Transfer, Performative::Transfer(Transfer {
             handle, delivery_id: Some(id), delivery_tag: Some(&tag), message_format: Some(format),
             settled: Some(settled), more, aborted,
@@ -137,8 +163,9 @@ proptest! {
     }
 
     #[test]
-    fn flows(next: Option<u32>, windows: (u32, u32, u32), handle: Option<u32>, count: Option<u32>,
-             credit: Option<u32>, available: Option<u32>, drain: bool, echo: bool) {
+    fn flows(next in option::of(uint()), windows in (uint(), uint(), uint()), handle in option::of(uint()),
+             count in option::of(uint()), credit in option::of(uint()), available in option::of(uint()),
+             drain: bool, echo: bool) {
         around!(theirs::Flow, Performative::Flow(Flow {
             next_incoming_id: next, incoming_window: windows.0, next_outgoing_id: windows.1,
             outgoing_window: windows.2, handle, delivery_count: count, link_credit: credit, available,
@@ -147,7 +174,8 @@ proptest! {
     }
 
     #[test]
-    fn opens(id in "[a-z]{0,300}", host in "[a-z]{0,20}", size: u32, channel: u16, idle: Option<u32>) {
+    fn opens(id in "[a-z]{0,300}", host in "[a-z]{0,20}", size in uint(), channel in ushort(),
+             idle in option::of(uint())) {
         around!(theirs::Open, Performative::Open(Open {
             container_id: &id, hostname: Some(&host), max_frame_size: Some(size),
             channel_max: Some(channel), idle_time_out: idle, ..Open::default()
@@ -155,7 +183,7 @@ proptest! {
     }
 
     #[test]
-    fn begins(channel: Option<u16>, next: u32, incoming: u32, outgoing: u32, handle: u32) {
+    fn begins(channel in option::of(ushort()), next in uint(), incoming in uint(), outgoing in uint(), handle in uint()) {
         around!(theirs::Begin, Performative::Begin(Begin {
             remote_channel: channel, next_outgoing_id: next, incoming_window: incoming,
             outgoing_window: outgoing, handle_max: Some(handle), ..Begin::default()
@@ -163,7 +191,7 @@ proptest! {
     }
 
     #[test]
-    fn dispositions(receiver: bool, first: u32, last: Option<u32>, settled: bool, state in 0..5) {
+    fn dispositions(receiver: bool, first in uint(), last in option::of(uint()), settled: bool, state in 0..5) {
         let state = match state {
             0 => None,
             1 => Some(DeliveryState::Accepted),
@@ -178,7 +206,7 @@ proptest! {
     }
 
     #[test]
-    fn detaches(handle: u32, closed: bool) {
+    fn detaches(handle in uint(), closed: bool) {
         around!(theirs::Detach, Performative::Detach(Detach { handle, closed, error: None }));
     }
 
