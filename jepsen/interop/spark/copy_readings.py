@@ -11,6 +11,9 @@ from pyspark.sql import SparkSession
 
 properties, topic, directory = sys.argv[1:]
 client = dict(line.split("=", 1) for line in Path(properties).read_text(encoding="utf-8").splitlines())
+# If a node dies during a request for offsets, Kafka's admin client can wait for that node until its timeout. So the job
+# keeps the default timeout of a minute, and spends the case's waiting time on more attempts.
+wait_ms = int(client.pop("default.api.timeout.ms"))
 query = (
     SparkSession.builder.config("spark.log.level", "WARN")
     .getOrCreate()
@@ -18,7 +21,8 @@ query = (
     .options(**{f"kafka.{name}": value for name, value in client.items()})
     .option("subscribe", topic)
     .option("startingOffsets", "earliest")
-    .option("kafkaConsumer.pollTimeoutMs", client["default.api.timeout.ms"])
+    .option("kafkaConsumer.pollTimeoutMs", wait_ms)
+    .option("fetchOffset.numRetries", wait_ms // 60_000)
     .load()
     .selectExpr("partition", "offset", "string(key) AS device", "string(value) AS body")
     .writeStream.format("json")
