@@ -72,6 +72,12 @@ QUICK = {
     },
 }
 
+# Pairs of cases that fail on a shared hub, even with the release's own binary. The second case gets a separate run.
+CONFLICTS = {
+    # The first case leaves a stored client "ann", and the second case needs that name for a client of the service.
+    "0.4.0": [("topics.auth_service.logins", "topics.auth_service.reconnects")],
+}
+
 
 class Difference(NamedTuple):
     """Why a case of a release fails today, and a part of its failure message."""
@@ -146,6 +152,13 @@ class Run:
             return False
         return (not self.options.only or fits(self.options.only)) and not fits(self.options.skip)
 
+    def selections(self) -> list[list[str]]:
+        """The arguments that select the cases, for each call of the release's runner."""
+        separate = [pair[1] for pair in CONFLICTS.get(self.release, []) if all(map(self.is_chosen, pair))]
+        others = [f"--only={pattern}" for pattern in self.options.only]
+        others += [f"--skip={pattern}" for pattern in (*self.options.skip, *separate)]
+        return [others, *([f"--only={name}"] for name in separate)]
+
     def outcomes(self) -> list[Outcome]:
         """Prepares the release's tree, and runs the cases."""
         commit = commits()[self.release]
@@ -154,7 +167,8 @@ class Run:
             return [Outcome(SKIPPED, "all interop cases", reason)]
         if not self._install():
             return [Outcome(FAILED, "all interop cases", "setup.sh has failed")]
-        return compare(self._run(), differences().get(self.release, {}), self.is_chosen)
+        outcomes = [outcome for selection in self.selections() for outcome in self._run(selection)]
+        return compare(outcomes, differences().get(self.release, {}), self.is_chosen)
 
     def _install(self) -> bool:
         def set_up(folder: Path) -> bool:
@@ -169,10 +183,8 @@ class Run:
         installation.use_todays_workers(TARGET, self.tree / "target")
         return is_installed
 
-    def _command(self) -> list[str]:
-        arguments = ["--no-setup", f"--binary={self.options.binary.absolute()}"]
-        arguments += [f"--only={pattern}" for pattern in self.options.only]
-        arguments += [f"--skip={pattern}" for pattern in self.options.skip]
+    def _command(self, selection: list[str]) -> list[str]:
+        arguments = ["--no-setup", f"--binary={self.options.binary.absolute()}", *selection]
         if self.options.quick:
             # For the tier `test`, the runner loads only the listed files, and refuses a name that they lack.
             program = f"import run; run.tiers.TEST = {QUICK[self.release]!r}; raise SystemExit(run.main())"
@@ -180,10 +192,10 @@ class Run:
         builds_rust = not self.options.no_setup and self.is_chosen("events.rust.*")
         return ["run.py", *arguments, *(["--rust"] if builds_rust else [])]
 
-    def _run(self) -> list[Outcome]:
+    def _run(self, selection: list[str]) -> list[Outcome]:
         with tempfile.NamedTemporaryFile() as file:
             variables = {results.VARIABLE: file.name, "FLEETLINE_FUNCTIONS_CACHE": str(TARGET / "interop/compiled")}
-            command = [sys.executable, "-B", *self._command()]
+            command = [sys.executable, "-B", *self._command(selection)]
             code = subprocess.run(command, cwd=self.interop, env=os.environ | variables, check=False).returncode
             outcomes = results.read(Path(file.name))
         if code != 0 and not any(outcome.status == FAILED for outcome in outcomes):

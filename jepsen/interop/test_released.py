@@ -1,5 +1,6 @@
 """Tests of `released.py`: how it applies the list of differences, and how it shares today's installation."""
 
+import argparse
 import shutil
 import tempfile
 import unittest
@@ -43,9 +44,25 @@ class Differences(unittest.TestCase):
             self.assertEqual(statuses(Outcome(SKIPPED, name, "no Go")), [(SKIPPED, name)])
 
     def test_the_tables_name_recorded_releases(self) -> None:
-        self.assertLessEqual({*released.differences(), *released.QUICK}, set(released.commits()))
+        self.assertLessEqual({*released.differences(), *released.QUICK, *released.CONFLICTS}, set(released.commits()))
         listed = [one for cases in released.differences().values() for one in cases.values()]
         self.assertTrue(all(one.reason and one.fails_with for one in listed))
+
+
+class Selections(unittest.TestCase):
+    def selections(self, release="0.4.0", only=(), skip=(), quick=False):
+        return released.Run(release, argparse.Namespace(only=only, skip=skip, quick=quick)).selections()
+
+    def test_conflicting_cases_get_separate_runs(self) -> None:
+        skip, only = (f"--{option}=topics.auth_service.reconnects" for option in ("skip", "only"))
+        self.assertEqual(self.selections(), [[skip], [only]])
+        self.assertEqual(self.selections(only=["topics"], skip=["go"]), [["--only=topics", "--skip=go", skip], [only]])
+
+    def test_other_selections_get_one_run(self) -> None:
+        self.assertEqual(self.selections(release="0.3.0"), [[]])
+        self.assertEqual(self.selections(quick=True), [[]])
+        self.assertEqual(self.selections(only=["reconnects"]), [["--only=reconnects"]])
+        self.assertEqual(self.selections(skip=["reconnects"]), [["--skip=reconnects"]])
 
 
 class Sharing(unittest.TestCase):
