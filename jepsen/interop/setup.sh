@@ -174,7 +174,7 @@ maven_packages() {
   echo "setup: Java packages ($1)" >&2
   rm -rf "${home:?}/$1"
   mvn --quiet --batch-mode --no-transfer-progress --file "$pom" \
-    org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies \
+    org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies \
     -DincludeScope=runtime -DoutputDirectory="$PWD/$home/$1/lib" >&2 || return
   echo "$pins" >"$home/$1/.pins"
 }
@@ -187,7 +187,7 @@ java_cases() {
   echo "setup: cases in Java" >&2
   rm -rf "${home:?}/java/classes"
   # Not judged: what the packages themselves contain.
-  javac -J-XX:TieredStopAtLevel=1 --release 17 -Xlint:all,-path,-processing,-classfile -Werror -cp "$home/java/lib/*" -d "$home/java/classes" \
+  javac -J-XX:TieredStopAtLevel=1 --release 25 -Xlint:all,-path,-processing,-classfile -Werror -cp "$home/java/lib/*" -d "$home/java/classes" \
     "$source"/cases/*.java >&2
   echo "$made_of" >"$home/java/.made_of"
 }

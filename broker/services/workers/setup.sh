@@ -146,7 +146,7 @@ install_java() {
   mkdir "$directory"/{build,annotations}
   cp "$java_source"/*.java "$java_source/pom.xml" "$protocol" "$directory/build"
   "$mvn" --quiet --batch-mode --file "$directory/build/pom.xml" \
-    org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies \
+    org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies \
     -Dprotoc.platform="linux-$(uname -m | sed s/aarch64/aarch_64/)" -DoutputDirectory="$directory/lib"
   cd "$directory/build"
   mv ../lib/azure-functions-java-library-*.jar ../annotations
