@@ -10,17 +10,17 @@
 #include <time.h>
 #include <unistd.h>
 
-#define PATH_BYTES 1024
-#define BLOCK_BYTES 4096
-#define BAD_BLOCKS_MAX 64
-#define DELAY_STEP_MS 50
+constexpr int PATH_BYTES = 1024;
+constexpr int BLOCK_BYTES = 4096;
+constexpr int BAD_BLOCKS_MAX = 64;
+constexpr int DELAY_STEP_MS = 50;
 
 static char rule_file[PATH_BYTES], fired_file[PATH_BYTES], refused_file[PATH_BYTES], delay_file[PATH_BYTES];
 static struct { char path[PATH_BYTES]; long long at; } bad[BAD_BLOCKS_MAX];
 static int bad_blocks;
-static int syncs;
+static _Atomic int syncs;
 
-__attribute__((constructor)) static void load(void) {
+[[gnu::constructor]] static void load(void) {
     const char *base = getenv("INTERCEPT_FILES");
     char list_file[PATH_BYTES];
     if (!base) return;
@@ -73,9 +73,9 @@ static int intercept_sync(long call, int fd) {
     int fields = fscanf(rule, "%c %d %1023s %1023[^\n]", &action, &nth, part, needed);
     fclose(rule);
     path_of(fd, path);
-    int counts = fields == 4 && strstr(path, part) && !access(needed, F_OK);
+    bool counts = fields == 4 && strstr(path, part) && !access(needed, F_OK);
     /* Only one thread can rename the rule. */
-    if (!counts || __sync_add_and_fetch(&syncs, 1) < nth || rename(rule_file, fired_file))
+    if (!counts || ++syncs < nth || rename(rule_file, fired_file))
         return syscall(call, fd);
     syncs = 0;
     if (action == 'k') kill(getpid(), SIGKILL);

@@ -1,4 +1,5 @@
 /* Preloaded into nodes. While the file $INTERCEPT_FILES.blocked-PORT exists, the node can't connect to that port. */
+#define _DEFAULT_SOURCE
 #include <errno.h>
 #include <netinet/in.h>
 #include <stdio.h>
