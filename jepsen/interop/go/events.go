@@ -358,8 +358,7 @@ func ownerLevel(ctx context.Context, h *hub) error {
 }
 
 func code(err error, wanted azeventhubs.ErrorCode) error {
-	var found *azeventhubs.Error
-	if errors.As(err, &found) && found.Code == wanted {
+	if found, ok := errors.AsType[*azeventhubs.Error](err); ok && found.Code == wanted {
 		return nil
 	}
 	return fmt.Errorf("wanted %s, found %w", wanted, err)
@@ -423,11 +422,10 @@ func processors(ctx context.Context) error {
 
 // process does one event of each partition that begins with mark, and ends.
 func process(ctx context.Context, h *hub, store azeventhubs.CheckpointStore, mark string) ([]string, error) {
-	earliest := true
 	processor, err := azeventhubs.NewProcessor(h.consumer, store, &azeventhubs.ProcessorOptions{
 		LoadBalancingStrategy: azeventhubs.ProcessorStrategyGreedy,
 		UpdateInterval:        time.Second,
-		StartPositions:        azeventhubs.StartPositions{Default: azeventhubs.StartPosition{Earliest: &earliest}},
+		StartPositions:        azeventhubs.StartPositions{Default: azeventhubs.StartPosition{Earliest: new(true)}},
 	})
 	if err != nil {
 		return nil, err
@@ -521,9 +519,8 @@ func lag(ctx context.Context) error {
 
 // nodeKilled has the same producer and the same reader before and after restarts of the node.
 func nodeKilled(ctx context.Context, h *hub) error {
-	earliest := true
 	reader, err := h.consumer.NewPartitionClient("0", &azeventhubs.PartitionClientOptions{
-		StartPosition: azeventhubs.StartPosition{Earliest: &earliest},
+		StartPosition: azeventhubs.StartPosition{Earliest: new(true)},
 	})
 	if err != nil {
 		return err
