@@ -6,8 +6,8 @@
   <artifactId>worker</artifactId>
   <version>1</version>
   <properties>
-    <grpc.version>1.76.0</grpc.version>
-    <protobuf.version>4.33.0</protobuf.version>
+    <grpc.version>1.84.0</grpc.version>
+    <protobuf.version>4.37.1</protobuf.version>
   </properties>
   <dependencies>
     <dependency>
@@ -23,7 +23,7 @@
     <dependency>
       <groupId>com.google.code.gson</groupId>
       <artifactId>gson</artifactId>
-      <version>2.13.2</version>
+      <version>2.15.0</version>
     </dependency>
     <dependency>
       <groupId>com.google.protobuf</groupId>
@@ -43,12 +43,12 @@
     <dependency>
       <groupId>org.ow2.asm</groupId>
       <artifactId>asm</artifactId>
-      <version>9.9</version>
+      <version>9.11.1</version>
     </dependency>
     <dependency>
       <groupId>com.microsoft.azure.functions</groupId>
       <artifactId>azure-functions-java-library</artifactId>
-      <version>3.1.0</version>
+      <version>3.2.3</version>
     </dependency>
     <dependency>
       <groupId>com.google.protobuf</groupId>
