@@ -1,3 +1,3 @@
 module APP_NAME
 
-go 1.22
+go 1.27

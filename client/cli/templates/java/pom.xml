@@ -11,16 +11,16 @@
     <dependency>
       <groupId>com.microsoft.azure.functions</groupId>
       <artifactId>azure-functions-java-library</artifactId>
-      <version>3.1.0</version>
+      <version>3.2.3</version>
     </dependency>
   </dependencies>
   <build>
     <plugins>
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
-        <version>3.13.0</version>
+        <version>3.16.0</version>
         <configuration>
-          <release>17</release>
+          <release>25</release>
         </configuration>
       </plugin>
       <plugin>
@@ -30,7 +30,7 @@
         <configuration>
           <appName>APP_NAME</appName>
           <allowTelemetry>false</allowTelemetry>
-          <runtime><os>linux</os><javaVersion>17</javaVersion></runtime>
+          <runtime><os>linux</os><javaVersion>25</javaVersion></runtime>
         </configuration>
         <executions>
           <execution><goals><goal>package</goal></goals></execution>

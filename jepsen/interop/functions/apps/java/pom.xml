@@ -11,7 +11,7 @@
     <dependency>
       <groupId>com.microsoft.azure.functions</groupId>
       <artifactId>azure-functions-java-library</artifactId>
-      <version>3.1.0</version>
+      <version>3.2.3</version>
     </dependency>
     <dependency>
       <groupId>com.microsoft.azure.functions</groupId>
@@ -21,13 +21,13 @@
     <dependency>
       <groupId>com.microsoft.azure.functions</groupId>
       <artifactId>azure-functions-java-spi</artifactId>
-      <version>1.0.0</version>
+      <version>1.1.0</version>
       <scope>provided</scope>
     </dependency>
     <dependency>
       <groupId>com.google.code.gson</groupId>
       <artifactId>gson</artifactId>
-      <version>2.13.2</version>
+      <version>2.15.0</version>
     </dependency>
     <!-- The service SDK, with only the dependencies that its twin client uses. -->
     <dependency>
@@ -39,31 +39,33 @@
     <dependency>
       <groupId>com.azure</groupId>
       <artifactId>azure-core</artifactId>
-      <version>1.55.0</version>
+      <version>1.62.0</version>
       <exclusions><exclusion><groupId>*</groupId><artifactId>*</artifactId></exclusion></exclusions>
     </dependency>
     <dependency>
       <groupId>commons-codec</groupId>
       <artifactId>commons-codec</artifactId>
-      <version>1.17.1</version>
+      <version>1.23.0</version>
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>2.0.20</version>
     </dependency>
   </dependencies>
+  <!-- The template of `fleetline functions new` is built offline, so it must have the same plugins and library. -->
   <build>
     <plugins>
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
-        <version>3.13.0</version>
+        <version>3.16.0</version>
         <configuration>
-          <release>17</release>
+          <release>25</release>
           <proc>none</proc>
           <compilerArgs><arg>-Xlint:all</arg><arg>-Werror</arg></compilerArgs>
         </configuration>
       </plugin>
+      <!-- CI can't resolve the toolkit libraries of later versions. -->
       <plugin>
         <groupId>com.microsoft.azure</groupId>
         <artifactId>azure-functions-maven-plugin</artifactId>
@@ -71,7 +73,7 @@
         <configuration>
           <appName>interop</appName>
           <allowTelemetry>false</allowTelemetry>
-          <runtime><os>linux</os><javaVersion>17</javaVersion></runtime>
+          <runtime><os>linux</os><javaVersion>25</javaVersion></runtime>
         </configuration>
         <executions>
           <execution><goals><goal>package</goal></goals></execution>
