@@ -9,11 +9,19 @@
 
   <dependencyManagement>
     <dependencies>
-      <!-- What these packages share, in versions that belong together. -->
+      <!-- What these packages share, in versions that belong together. The first import of a package wins. -->
+      <dependency>
+        <groupId>com.fasterxml.jackson</groupId>
+        <artifactId>jackson-bom</artifactId>
+        <version>2.23.1</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
+      <!-- CI can't resolve the azure-core-amqp of version 1.3.10. -->
       <dependency>
         <groupId>com.azure</groupId>
         <artifactId>azure-sdk-bom</artifactId>
-        <version>1.3.8</version>
+        <version>1.3.9</version>
         <type>pom</type>
         <scope>import</scope>
       </dependency>
@@ -21,17 +29,12 @@
       <dependency>
         <groupId>org.apache.qpid</groupId>
         <artifactId>proton-j</artifactId>
-        <version>0.34.1</version>
+        <version>0.35.0</version>
       </dependency>
       <dependency>
         <groupId>com.microsoft.azure</groupId>
         <artifactId>qpid-proton-j-extensions</artifactId>
-        <version>1.2.6</version>
-      </dependency>
-      <dependency>
-        <groupId>com.fasterxml.jackson.core</groupId>
-        <artifactId>jackson-databind</artifactId>
-        <version>2.18.7</version>
+        <version>1.2.7</version>
       </dependency>
       <!-- azure-eventhubs asks for ranges of these: Maven would read each version's description, for minutes. -->
       <dependency>
@@ -42,8 +45,9 @@
       <dependency>
         <groupId>com.nimbusds</groupId>
         <artifactId>nimbus-jose-jwt</artifactId>
-        <version>9.8.1</version>
+        <version>10.11.2</version>
       </dependency>
+      <!-- Its range ends with this version. -->
       <dependency>
         <groupId>net.minidev</groupId>
         <artifactId>json-smart</artifactId>
@@ -71,7 +75,7 @@
     <dependency>
       <groupId>com.microsoft.azure.sdk.iot</groupId>
       <artifactId>iot-device-client</artifactId>
-      <version>2.5.0</version>
+      <version>2.5.1</version>
     </dependency>
     <dependency>
       <groupId>com.microsoft.azure.sdk.iot</groupId>
@@ -97,7 +101,7 @@
     <dependency>
       <groupId>com.hivemq</groupId>
       <artifactId>hivemq-mqtt-client</artifactId>
-      <version>1.3.7</version>
+      <version>1.4.2</version>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
@@ -108,7 +112,13 @@
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>2.0.20</version>
+    </dependency>
+    <!-- Otherwise Maven takes version 1.7, which doesn't find this slf4j-simple. -->
+    <dependency>
+      <groupId>org.slf4j</groupId>
+      <artifactId>slf4j-api</artifactId>
+      <version>2.0.20</version>
     </dependency>
   </dependencies>
 </project>

@@ -36,19 +36,19 @@ public class SiteWindows {
     var builder = new StreamsBuilder();
     KTable<String, String> sites = builder.table("sites");
     Consumed<String, String> byDeviceTime =
-        Consumed.with((record, previous) -> Long.parseLong(record.value().toString().split(" ")[1]));
+        Consumed.with((record, _) -> Long.parseLong(record.value().toString().split(" ")[1]));
     builder.stream(arguments[1], byDeviceTime)
         .repartition(Repartitioned.<String, String>as("by-device").withNumberOfPartitions(2))
         .leftJoin(sites, (message, site) -> site + " " + message.split(" ")[0])
-        .map((device, joined) -> KeyValue.pair(joined.split(" ")[0], joined.split(" ")[1]))
+        .map((_, joined) -> KeyValue.pair(joined.split(" ")[0], joined.split(" ")[1]))
         .groupByKey(Grouped.as("by-site"))
         .windowedBy(TimeWindows.ofSizeAndGrace(Duration.ofMinutes(1), Duration.ofDays(1)))
         .reduce(SiteWindows::union)
-        .toStream((window, numbers) -> window.key() + " " + window.window().start())
+        .toStream((window, _) -> window.key() + " " + window.window().start())
         .to("windows");
 
     var streams = new KafkaStreams(builder.build(), config);
-    streams.setStateListener((state, previous) -> {
+    streams.setStateListener((state, _) -> {
       System.out.println("Kafka Streams is " + state);
       if (state == KafkaStreams.State.ERROR) {
         Runtime.getRuntime().halt(1);

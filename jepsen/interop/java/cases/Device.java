@@ -136,7 +136,7 @@ final class Device {
             throws Exception {
         Device device = new Device(identity, transport, client);
         device.client.setMessageCallback(
-                (message, context) -> {
+                (message, _) -> {
                     device.commands.put(text(message));
                     return IotHubMessageResult.COMPLETE;
                 },
@@ -144,8 +144,8 @@ final class Device {
         connect.run();
         if (transport.isLasting()) {
             device.client.subscribeToMethods(
-                    (name, payload, context) -> new DirectMethodResponse(200, payload.getPayloadAsJsonElement()), null);
-            device.client.subscribeToDesiredProperties((twin, context) -> device.desired.put(twin), null);
+                    (_, payload, _) -> new DirectMethodResponse(200, payload.getPayloadAsJsonElement()), null);
+            device.client.subscribeToDesiredProperties((twin, _) -> device.desired.put(twin), null);
         }
         return device;
     }

@@ -84,7 +84,7 @@ final class Devices {
         test("twin", Devices::twin, lasting);
         test("many_devices", Devices::manyDevices, Transport.AMQPS, Transport.AMQPS_WS);
         test("batch", Devices::batch, Transport.HTTPS);
-        test("blob_upload", transport -> upload("logs/today.txt", "x".repeat(100_000)), Transport.HTTPS);
+        test("blob_upload", _ -> upload("logs/today.txt", "x".repeat(100_000)), Transport.HTTPS);
     }
 
     /** A message that notes when the client writes it out, the last time if it does so more than once. */
@@ -133,7 +133,7 @@ final class Devices {
             wanted.add("n" + number);
             client.sendEventAsync(
                     new Noted("n" + number, written),
-                    (message, error, context) -> {
+                    (message, error, _) -> {
                         if (error != null) {
                             errors.put(error);
                         }
@@ -149,7 +149,7 @@ final class Devices {
         }
         equal(new HashSet<>(sent), new HashSet<>(wanted), "what was sent");
         equal(bodies(id(identity), wanted.size()), sent, "what is stored");
-        JsonObject record = records(id(identity), wanted.size()).get(0);
+        JsonObject record = records(id(identity), wanted.size()).getFirst();
         equal(record.getAsJsonObject("properties").get("colour").getAsString(), "blue & green/=", "property");
         JsonObject system = record.getAsJsonObject("system");
         Map.of("message-id", "m-1", "correlation-id", "c-1", "content-type", "application/json")
@@ -168,7 +168,7 @@ final class Devices {
         boolean refuses = transport != Transport.MQTT && transport != Transport.MQTT_WS;
         IotHubMessageResult[] results = {IotHubMessageResult.ABANDON, IotHubMessageResult.REJECT};
         client.setMessageCallback(
-                (message, context) -> {
+                (message, _) -> {
                     int number = found.count();
                     found.put(message);
                     return refuses && number < results.length ? results[number] : IotHubMessageResult.COMPLETE;
@@ -281,7 +281,7 @@ final class Devices {
         JsonObject identity = newDevice("java-methods");
         DeviceClient client = Device.opened(identity, transport);
         client.subscribeToMethods(
-                (name, payload, context) ->
+                (name, payload, _) ->
                         new DirectMethodResponse(201, List.of(name, payload.getPayloadAsJsonElement())),
                 null);
         for (String payload : List.of("{\"a\":[1,\"ü\"]}", "[1,2]", "\"text\"", "7", "true")) {
@@ -301,7 +301,7 @@ final class Devices {
         patchDesired(device, Map.of("interval", 5, "nested", Map.of("a", 1)));
         DeviceClient client = Device.opened(identity, transport);
         Inbox<Twin> changes = new Inbox<>();
-        client.subscribeToDesiredProperties((twin, context) -> changes.put(twin), null);
+        client.subscribeToDesiredProperties((twin, _) -> changes.put(twin), null);
         TwinCollection desired = Device.twin(client).getDesiredProperties();
         equal(((Number) desired.get("interval")).intValue(), 5, "desired");
         TwinCollection reported = new TwinCollection();
@@ -330,7 +330,7 @@ final class Devices {
             String device = id(identity);
             DeviceClient client = new DeviceClient(Kit.connectionString(identity), transport.protocol);
             client.setMessageCallback(
-                    (message, context) -> {
+                    (message, _) -> {
                         commands.put(device + text(message));
                         return IotHubMessageResult.COMPLETE;
                     },

@@ -40,7 +40,7 @@ final class DigitalTwins {
 
         DeviceClient device = Device.opened(identity, Transport.AMQPS);
         device.subscribeToMethods(
-                (name, payload, context) -> new DirectMethodResponse(202, Map.of(name, payload.getPayloadAsJsonElement())),
+                (name, payload, _) -> new DirectMethodResponse(202, Map.of(name, payload.getPayloadAsJsonElement())),
                 null);
         DigitalTwinInvokeCommandRequestOptions options = new DigitalTwinInvokeCommandRequestOptions();
         options.setConnectTimeoutInSeconds(WAIT_S);

@@ -160,7 +160,7 @@ final class Events {
             for (int reader = 0; reader < 2; reader += 1) {
                 ends.forEach((partition, end) -> readers.add(consumer.receiveFromPartition(partition, end)
                         .filter(event -> event.getData().getBodyAsString().equals(mark))
-                        .subscribe(event -> found.put(partition))));
+                        .subscribe(_ -> found.put(partition))));
             }
             List<String> wanted = new ArrayList<>(PARTITIONS);
             wanted.addAll(PARTITIONS);
@@ -208,7 +208,7 @@ final class Events {
         try (EventHubProducerClient producer = builder(transport).buildProducerClient()) {
             long before = producer.getPartitionProperties("1").getLastEnqueuedSequenceNumber();
             producer.send(List.of(event), new SendOptions().setPartitionId("1"));
-            EventData found = read(transport, "1", before, mark, 1).get(0);
+            EventData found = read(transport, "1", before, mark, 1).getFirst();
             sent.forEach((name, value) -> equal(found.getProperties().get(name), value, name));
             equal(
                     List.of(found.getMessageId(), found.getContentType(), found.getCorrelationId()),
@@ -232,7 +232,7 @@ final class Events {
                 .connectionString(connectionString(hubName()))
                 .transportType(transport)
                 .onSendBatchFailed(failed -> failures.put(failed.getThrowable()))
-                .onSendBatchSucceeded(sent -> {})
+                .onSendBatchSucceeded(_ -> {})
                 .buildClient();
         for (int number = 0; number < 40; number += 1) {
             String key = mark + "bcde".charAt(number % 4);
@@ -253,7 +253,7 @@ final class Events {
                         String key = event.getData().getPartitionKey();
                         if (key != null && key.startsWith(mark)) {
                             String text = event.getData().getBodyAsString().substring(key.length());
-                            byKey.computeIfAbsent(key + " in " + partition, name -> new ArrayList<>()).add(text);
+                            byKey.computeIfAbsent(key + " in " + partition, _ -> new ArrayList<>()).add(text);
                         }
                         // It would wait for ten.
                         if (at >= end) {
@@ -342,10 +342,10 @@ final class Events {
             producer.send(List.of(new EventData(group)), new SendOptions().setPartitionId("0"));
         }
         Disposable low = consumer.receiveFromPartition("0", start, new ReceiveOptions().setOwnerLevel(1L))
-                .subscribe(event -> found.put("low"), losses::put);
+                .subscribe(_ -> found.put("low"), losses::put);
         equal(found.next("an event for the first owner"), "low", "owner");
         Disposable high = consumer.receiveFromPartition("0", start, new ReceiveOptions().setOwnerLevel(2L))
-                .subscribe(event -> found.put("high"), losses::put);
+                .subscribe(_ -> found.put("high"), losses::put);
         Throwable loss = losses.next("the first owner's loss");
         equal(((AmqpException) loss).getErrorCondition(), AmqpErrorCondition.LINK_STOLEN, "loss");
         while (found.next("an event for the second owner").equals("low")) {}
@@ -378,7 +378,7 @@ final class Events {
         var identity = newDevice("java-lag");
         DeviceClient device = cases.Device.opened(identity, Transport.MQTT);
         device.sendEvent(new Message("the last word"), WAIT_MS);
-        String partition = Kit.records(id(identity), 1).get(0).get("partition").getAsString();
+        String partition = Kit.records(id(identity), 1).getFirst().get("partition").getAsString();
         device.close();
         until("it has left", () -> Kit.expect("GET", "/devices/" + id(identity), null)
                 .getAsJsonObject()
@@ -387,7 +387,7 @@ final class Events {
                 .equals("Disconnected"));
         List<EventData> found = read(AmqpTransportType.AMQP, partition, -1, "the last word", 1);
         try (EventHubConsumerClient consumer = builder(AmqpTransportType.AMQP).buildConsumerClient()) {
-            long read = found.get(0).getSequenceNumber();
+            long read = found.getFirst().getSequenceNumber();
             until("no event is left, as tools count them", () -> {
                 return consumer.getPartitionProperties(partition).getLastEnqueuedSequenceNumber() == read;
             });

@@ -59,7 +59,7 @@ final class Jobs {
 
         DeviceClient device = Device.opened(identity, Transport.AMQPS);
         device.subscribeToMethods(
-                (name, payload, context) -> new DirectMethodResponse(202, payload.getPayloadAsJsonElement()), null);
+                (_, payload, _) -> new DirectMethodResponse(202, payload.getPayloadAsJsonElement()), null);
         DirectMethodsJobOptions options = DirectMethodsJobOptions.builder()
                 .payload(Map.of("delay", 1))
                 .methodResponseTimeoutSeconds(WAIT_S)

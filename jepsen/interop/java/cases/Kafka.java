@@ -114,7 +114,7 @@ final class Kafka {
             ConsumerRecord<String, String> last = records.get(199);
             String unit = new String(last.headers().lastHeader("unit").value(), StandardCharsets.UTF_8);
             equal(last.offset() + " " + last.timestamp() + " " + last.key() + " " + unit, "199 1199 key C", "record");
-            equal(consumer.endOffsets(partitions).get(partitions.get(0)), 200L, "end offset");
+            equal(consumer.endOffsets(partitions).get(partitions.getFirst()), 200L, "end offset");
         }
         try (var producer = newProducer("transactional.id", topic)) {
             KafkaException error = fails("initTransactions", KafkaException.class, producer::initTransactions);
@@ -132,7 +132,7 @@ final class Kafka {
                 producer.send(new ProducerRecord<>(topic, value)).get();
                 try (var consumer = newConsumer("group.id", group)) {
                     consumer.subscribe(List.of(topic));
-                    equal(read(consumer, 1).get(0).value(), value, "first record of a new member");
+                    equal(read(consumer, 1).getFirst().value(), value, "first record of a new member");
                     consumer.commitSync();
                 }
             }

@@ -42,11 +42,11 @@ final class Modules {
         client.sendEvent(new Message("of a module"), WAIT_MS);
         equal(bodies(device, 1), List.of("of a module"), "telemetry");
         client.subscribeToMethods(
-                (name, payload, context) -> new DirectMethodResponse(200, payload.getPayloadAsJsonElement()), null);
+                (_, payload, _) -> new DirectMethodResponse(200, payload.getPayloadAsJsonElement()), null);
         JsonPrimitive payload = new JsonPrimitive("hello");
         equal(invoke(place, "echo", payload).get("payload"), payload, "method");
         Inbox<Twin> changes = new Inbox<>();
-        client.subscribeToDesiredProperties((twin, context) -> changes.put(twin), null);
+        client.subscribeToDesiredProperties((twin, _) -> changes.put(twin), null);
         int version = patchDesired(place, Map.of("zoom", 2));
         equal(changes.next("desired change").getDesiredProperties().getVersion(), version, "desired change");
         client.close();

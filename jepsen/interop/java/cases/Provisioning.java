@@ -92,7 +92,7 @@ final class Provisioning {
 
         @Override
         public X509Certificate getClientCertificate() {
-            return chain.get(0);
+            return chain.getFirst();
         }
 
         @Override
@@ -176,8 +176,8 @@ final class Provisioning {
     private static void enrollments() throws Exception {
         ProvisioningServiceClient service = service();
         List<IndividualEnrollment> all = List.of(withGeneratedKeys(), withGeneratedKeys(), withGeneratedKeys());
-        String id = all.get(0).getRegistrationId();
-        IndividualEnrollment created = service.createOrUpdateIndividualEnrollment(all.get(0));
+        String id = all.getFirst().getRegistrationId();
+        IndividualEnrollment created = service.createOrUpdateIndividualEnrollment(all.getFirst());
         IndividualEnrollment read = service.getIndividualEnrollment(id);
         read.setInitialTwin(new TwinState(new TwinCollection(Map.<String, Object>of("site", "b")), null));
         IndividualEnrollment changed = service.createOrUpdateIndividualEnrollment(read);

@@ -58,7 +58,7 @@ final class ProvisioningReactor extends BaseHandler {
 
     /** A link that queues the three calls that send a message. The client ignores their results. */
     private Object deferring(Sender sender) {
-        InvocationHandler handler = (proxy, method, arguments) -> switch (method.getName()) {
+        InvocationHandler handler = (_, method, arguments) -> switch (method.getName()) {
             case "delivery" -> defer(() -> sender.delivery((byte[]) arguments[0]), null);
             case "send" -> defer(() -> sender.send((byte[]) arguments[0], (int) arguments[1], (int) arguments[2]), 0);
             case "advance" -> defer(sender::advance, true);

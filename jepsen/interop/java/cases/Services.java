@@ -135,7 +135,7 @@ final class Services {
         JsonObject identity = newDevice("java-invoked");
         DeviceClient device = cases.Device.opened(identity, Transport.AMQPS);
         device.subscribeToMethods(
-                (name, payload, context) -> new DirectMethodResponse(202, name + payload.getPayloadAsJsonString()), null);
+                (name, payload, _) -> new DirectMethodResponse(202, name + payload.getPayloadAsJsonString()), null);
         DirectMethodsClient methods = new DirectMethodsClient(policy("service"));
         DirectMethodRequestOptions options = DirectMethodRequestOptions.builder()
                 .payload(Map.of("a", 1))
@@ -205,7 +205,7 @@ final class Services {
         Inbox<com.microsoft.azure.sdk.iot.device.Message> commands = new Inbox<>();
         DeviceClient device = new DeviceClient(Kit.connectionString(identity), Transport.MQTT.protocol);
         device.setMessageCallback(
-                (message, context) -> {
+                (message, _) -> {
                     commands.put(message);
                     return IotHubMessageResult.COMPLETE;
                 },
@@ -255,7 +255,7 @@ final class Services {
             JsonObject identity = newDevice("java-feedback-" + transport.label);
             DeviceClient device = new DeviceClient(Kit.connectionString(identity), transport.protocol,
                     cases.Device.options(transport).build());
-            device.setMessageCallback((message, context) -> IotHubMessageResult.COMPLETE, null);
+            device.setMessageCallback((_, _) -> IotHubMessageResult.COMPLETE, null);
             cases.Device.open(device);
             Message message = new Message("important");
             message.setMessageId("m-" + transport.label);

@@ -119,7 +119,7 @@ final class Topics {
                 }
                 int qos = 1 + number % 2;
                 sent.add(qos + ":" + sent.size());
-                open.add(writer.publish(root + "/" + qos, sent.get(sent.size() - 1), qos, false));
+                open.add(writer.publish(root + "/" + qos, sent.getLast(), qos, false));
             }
             runner("start", "node", node);
         }
@@ -169,7 +169,7 @@ final class Topics {
 
         @Override
         public void subscribe(String filter, int qos) throws MqttException {
-            client.subscribe(filter, qos, (topic, message) -> inbox.put(text(message.getPayload())))
+            client.subscribe(filter, qos, (_, message) -> inbox.put(text(message.getPayload())))
                     .waitForCompletion(WAIT_MS);
         }
 
