@@ -103,11 +103,12 @@ install_python() {
   command -v "$python" >/dev/null || missing "Python functions need Python 3.10 or later with venv: install python3-venv, or set PYTHON"
 
   # Azure's worker has python-dateutil and six, and packages such as azure-iot-hub import them without declaring them.
-  local packages=(grpcio==1.85.3 protobuf==7.36.2 python-dateutil==2.9.0.post0 six==1.17.0)
+  # Apps expect version 2 of python-dateutil, and version 4 needs Python 3.11.
+  local packages=(grpcio==1.86.1 protobuf==7.37.1 python-dateutil==2.9.0.post0 six==1.17.0)
   if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 13))'; then
     # From 3.13 on the request handlers are published as packages of their own. Version 1's brings a
     # top-level package `tests` along, which would hide an app's.
-    packages+=(azure-functions==2.3.0 azure-functions-runtime==1.3.0 azure-functions-runtime-v1==1.2.0)
+    packages+=(azure-functions==2.4.0 azure-functions-runtime==1.3.0 azure-functions-runtime-v1==1.2.0)
   else
     packages+=(azure-functions==1.26.0)
   fi
@@ -124,7 +125,7 @@ install_python() {
 
 install_node() {
   local npm=${NPM:-npm}
-  local packages=(@azure/functions@4.16.5 azure-functions-v3@npm:@azure/functions@3.5.1 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1)
+  local packages=(@azure/functions@4.17.1 azure-functions-v3@npm:@azure/functions@3.5.1 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1)
   command -v "$npm" >/dev/null || missing "Node functions need npm: install nodejs and npm, or set NPM"
   if is_current node "${packages[*]}"; then return; fi
   begin node
