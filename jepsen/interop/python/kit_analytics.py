@@ -238,7 +238,8 @@ class Campaign:
 
     def check_ends(self, step: str) -> None:
         before, self.ends = self.ends, self.topics.ends(hub_topic(), PARTITIONS)
-        assert all(map(int.__le__, before, self.ends)), f"{step}: an end has decreased from {before} to {self.ends}"
+        has_decreased = any(map(int.__gt__, before, self.ends, strict=True))
+        assert not has_decreased, f"{step}: an end has decreased from {before} to {self.ends}"
         self.report(step)
 
     def deliver(self, devices: list[str], step: str) -> None:

@@ -55,7 +55,7 @@ class Client:
         self.told = told
         self.connected.put((int(getattr(code, "value", code)), flags))
 
-    def opened(self) -> "Client":
+    def opened(self) -> Client:
         """The client, once it is let in."""
         equal(self.connected.next("CONNACK")[0], 0, "CONNACK")
         return self

@@ -47,7 +47,7 @@ class Item:
     def inner(self) -> Json:
         return tagged(self.json["inner"])[1]
 
-    def children(self, ids: list[int | None]) -> list["Item"]:
+    def children(self, ids: list[int | None]) -> list[Item]:
         """The items with these IDs, without the private ones."""
         return [Item(self.crate, id, self.crate.items[id]) for id in ids if id is not None and id in self.crate.items]
 

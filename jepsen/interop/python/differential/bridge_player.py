@@ -31,7 +31,7 @@ class BridgePlayer:
         self._recorded: dict[str, int] = dict.fromkeys(SIDES, 0)
         self._numbers = itertools.count()
 
-    async def attempt(self, action: Callable[["BridgePlayer"], Awaitable[None]]) -> None:
+    async def attempt(self, action: Callable[[BridgePlayer], Awaitable[None]]) -> None:
         """Performs an action, unless an earlier action has failed."""
         try:
             if not self.failure:

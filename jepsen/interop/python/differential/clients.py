@@ -25,7 +25,7 @@ async def _play_part(players: list[Player], parts: list[list[Step]]) -> None:
         async with turns:
             await player.play(steps)
 
-    await asyncio.gather(*map(play, players, parts))
+    await asyncio.gather(*map(play, players, parts, strict=True))
 
 
 def _play(players: list[Player], scripts: list[Script], outage: Callable[[], None]) -> None:

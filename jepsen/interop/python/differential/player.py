@@ -50,7 +50,7 @@ class Outcome:
 class Player:
     """Without a `reference`, the broker is Mosquitto."""
 
-    def __init__(self, ports: list[int], root: str, reference: "Player | None" = None) -> None:
+    def __init__(self, ports: list[int], root: str, reference: Player | None = None) -> None:
         self.outcomes: list[Outcome] = []
         self.failure = ""
         self._ports, self._root, self._reference = ports, root, reference
