@@ -233,8 +233,6 @@ def main() -> int:
         for name, reason in absent.items()
         if reason and chosen([Case(name, "", "")], options.only, options.skip, options.part, options.tier)
     ]
-    if any("home_assistant" in case.name for case in cases) and (reason := reason_in("home-assistant.missing")):
-        outcomes.append(Outcome(SKIPPED, "the current Home Assistant", f"{reason}; the cases use 2024.3 if it is installed"))
     if not cases and not outcomes:
         print("no case fits", file=sys.stderr)
         return 2

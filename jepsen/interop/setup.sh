@@ -14,59 +14,61 @@ mkdir -p "$home"
 # These runs are too short for the optimising compiler of the JVM.
 export MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}"
 
-# The tier `test` has the first part of the Python, Node and SignalR packages. These must work with Node 18.
+# The tier `test` has the first part of the Python, Node and SignalR packages.
 # paho-mqtt is the version that azure-iot-device asks for; the raw MQTT cases use the same one.
 # websocket-client is what azure-eventhub needs for WebSocket and doesn't ask for, as ws (Node) for @azure/event-hubs.
 test_python_pins="azure-iot-device==2.14.0 paho-mqtt==1.6.1 requests==2.34.2 azure-eventhub==5.15.1 websocket-client==1.9.2"
 test_python_pins+=" azure-iot-deviceprovisioning==1.0.0b1 azure-eventgrid==4.22.1 aiosmtpd==1.4.6"
 # For upgrade.py, so that `make upgrade` needs only this tier.
-test_python_pins+=" confluent-kafka==2.16.1"
+test_python_pins+=" confluent-kafka==2.16.2"
 test_node_pins="azure-iot-device@1.18.4 azure-iot-device-mqtt@1.16.4 azure-iot-device-http@1.14.4 azure-iot-device-amqp@1.14.4 azure-iothub@1.16.6 kafkajs@2.2.4"
-test_realtime_pins="@microsoft/signalr@10.0.11 @microsoft/signalr-protocol-msgpack@10.0.11"
+test_realtime_pins="@microsoft/signalr@11.0.0 @microsoft/signalr-protocol-msgpack@11.0.0"
 
 # six is imported by azure-iot-hub but not declared by it. amqtt is a broker that speaks only MQTT 3.1.1. python-qpid-proton is compiled here, with OpenSSL.
+# Later releases of aiomqtt need paho-mqtt 2.
 python_pins="$test_python_pins azure-iot-hub==2.7.0 six==1.17.0 azure-eventhub-checkpointstoreblob==1.2.0 python-qpid-proton==0.40.0"
-python_pins+=" debugpy==1.8.23 amqtt==0.12.1 aiomqtt==2.0.1 gmqtt==0.8.0 pysparkplug==0.6.1 aioquic==1.9.3"
-python_pins+=" standardwebhooks==1.1.0 cloudevents==2.2.0 azure-mgmt-iothub==4.0.0 azure-mgmt-logic==10.0.0"
-node_pins="$test_node_pins @azure/event-hubs@6.0.4 ws@8.23.0 @azure/eventgrid@5.12.0 @azure/arm-logic@8.2.0"
+python_pins+=" debugpy==1.8.23 amqtt==0.12.2 aiomqtt==2.0.1 gmqtt==0.10.0 pysparkplug==0.6.1 aioquic==1.12.0"
+python_pins+=" standardwebhooks==1.4.2 cloudevents==2.2.0 azure-mgmt-iothub==5.0.0 azure-mgmt-logic==10.0.0"
+# For azure-iot-hub. It is compiled here, because its wheels end with Python 3.13.
+uamqp_pin="uamqp==1.6.11"
+node_pins="$test_node_pins @azure/event-hubs@6.0.4 ws@8.23.4 @azure/eventgrid@5.12.0 @azure/arm-logic@8.2.0"
 node_pins+=" azure-iot-provisioning-device@1.9.1 azure-iot-provisioning-device-mqtt@1.8.1 azure-iot-provisioning-device-http@1.9.1 azure-iot-provisioning-device-amqp@1.9.1 azure-iot-provisioning-service@1.11.2 azure-iot-security-symmetric-key@1.8.2 azure-iot-security-x509@1.7.12"
 # playwright-core drives Chromium.
-realtime_pins="$test_realtime_pins playwright-core@1.64.1"
+realtime_pins="$test_realtime_pins playwright-core@1.66.1"
 realtime_python_pins="signalrcore==1.0.2 pysignalr==1.3.3"
 
 # Each of the following has its own folder, so that the SDKs get the dependencies that they ask for.
-moto_pins="moto[s3]==5.2.5 flask==3.1.3 flask-cors==6.0.5"
+moto_pins="moto[s3]==5.2.7 flask==3.1.3 flask-cors==6.1.0"
 # Installed without scripts: they would compile a binding that only Windows uses.
 tpm_pins="azure-iot-security-tpm@1.9.3 tss.js@2.0.0"
-azurite_pins="azurite@3.35.0"
+azurite_pins="azurite@3.38.0"
 minio_pin="minio-server=2025.01.20.14.49.07"
-storage_client_pins="@azure/storage-blob@12.28.0 @azure/storage-queue@12.27.0 @azure/data-tables@13.3.1"
+storage_client_pins="@azure/storage-blob@12.35.0 @azure/storage-queue@12.32.0 @azure/data-tables@13.3.2"
 # Vouches for people and services.
-issuer_pins="oidc-provider@9.13.3"
-# The last ones that run with Node 18.
-node_red_pins="node-red@4.1.18"
-# Home Assistant, with the packages that it would install by itself at its first start. The older release is the last for Python 3.11.
+issuer_pins="oidc-provider@9.17.0"
+node_red_pins="node-red@5.0.12"
+# Home Assistant, with the packages that it would install by itself at its first start. It chooses their versions.
+# It asks for infrared-protocols 10.11.0, which is not available yet; the cases use no infrared.
 home_assistant_python_pin="python=3.14.8"
-home_assistant_pins="homeassistant==2026.12.2 home-assistant-frontend==20261125.5 paho-mqtt==2.1.0 aiohasupervisor==0.11.0 gazetteer-matcher==1.1.0 ha-ffmpeg==3.2.2 hassil==3.13.1 home-assistant-intents==2026.12.1 infrared-protocols==10.9.0 isal==1.9.1 mutagen==1.48.1 pymicro-vad==1.0.1 pyspeex-noise==1.0.2 PyTurboJPEG==1.8.3 rf-protocols==4.3.0"
-older_home_assistant_pins="homeassistant==2024.3.3 home-assistant-frontend==20240307.0 fnv-hash-fast==0.5.0 janus==1.0.0 josepy==1.15.0 numpy==1.26.0 paho-mqtt==1.6.1 Pillow==10.2.0 psutil-home-assistant==0.0.1 PyTurboJPEG==1.7.1 securetar==2024.2.1 SQLAlchemy==2.0.27"
+home_assistant_pins="homeassistant==2027.1.0 home-assistant-frontend==20261230.4 paho-mqtt==2.1.0 aiohasupervisor==0.12.0 gazetteer-matcher==1.1.0 ha-ffmpeg==3.2.2 hassil==3.13.1 home-assistant-intents==2026.12.28 infrared-protocols==10.9.0 isal==1.9.1 mutagen==1.48.1 pymicro-vad==1.0.1 pyspeex-noise==1.0.2 PyTurboJPEG==1.8.3 rf-protocols==4.3.0"
 # Makes images for SWUpdate.
-swugenerator_pins="swugenerator==0.6 libconf==2.0.1"
+swugenerator_pins="swugenerator==0.10 libconf==2.0.1"
 # Read the files that routes write.
-file_reader_pins="fastavro==1.13.1 duckdb==2.0.0"
+file_reader_pins="fastavro==1.16.0 duckdb==2.0.1"
 # spark/pom.xml has the Kafka connector of the same version.
 pyspark_pins="pyspark==4.3.0 py4j==0.10.9.9"
 # Installed without dependencies: the others drive the pins of a board.
 adafruit_pins="adafruit-circuitpython-azureiot==3.0.5 adafruit-circuitpython-minimqtt==8.1.0 adafruit-circuitpython-logging==5.6.4"
 adafruit_pins+=" adafruit-circuitpython-binascii==2.0.10 adafruit-circuitpython-connectionmanager==3.1.8 adafruit-circuitpython-ticks==1.1.7"
-adafruit_pins+=" adafruit-circuitpython-typing==1.13.0 Adafruit-Blinka==10.4.0 typing-extensions==4.16.0"
-# The Azure CLI's core, and the packages that its IoT extension needs.
+adafruit_pins+=" adafruit-circuitpython-typing==1.13.0 Adafruit-Blinka==10.6.0 typing-extensions==4.16.0"
+# The Azure CLI's core, and the packages that its IoT extension needs. The versions match the extension's wheel.
 azure_cli_pins="azure-cli-core==2.66.2 azure-mgmt-iothub==3.0.0 azure-mgmt-iothubprovisioningservices==1.1.0 azure-core==1.41.0"
 azure_cli_pins+=" azure-identity==1.25.2 azure-storage-blob==12.31.1 azure-iot-device==2.14.0 msrest==0.7.1 msrestazure==0.6.4.post1"
 azure_cli_pins+=" jsonschema==3.2.0 tomli==2.5.0 tomli-w==1.2.0 tqdm==4.70.2 treelib==1.8.0 setuptools==79.0.1 azure-mgmt-iotcentral==10.0.0b1"
 # Installed without dependencies, which are the clients of all other Azure services.
 azure_cli_pin="azure-cli==2.66.2"
 azure_iot_extension_wheel=azure_iot-0.25.0-py3-none-any.whl
-uv_pin="uv==0.13.15"
+uv_pin="uv==0.14.1"
 
 installed() { [ -f "$1" ] && [ "$(cat "$1")" = "$2" ]; }
 
@@ -84,6 +86,16 @@ begin() {
   mkdir -p "$home/$1"
 }
 
+# Removes the virtual environments that another Python has made. Home Assistant chooses its own Python.
+remove_outdated_environments() {
+  local folder version
+  version=$(python3 --version)
+  for folder in "$home"/*; do
+    [[ -f $folder/pyvenv.cfg && $folder != */home-assistant-current ]] || continue
+    [ "$("$folder/bin/python" --version 2>/dev/null)" = "$version" ] || rm -rf "$folder"
+  done
+}
+
 # python_packages FOLDER PINS [PIP OPTION ...]. Only the folder `venv` gets a pip, which also fills the others.
 python_packages() {
   local folder=$home/$1 pins options=(--without-pip)
@@ -97,23 +109,34 @@ python_packages() {
   echo "$2" >"$folder/.pins"
 }
 
-# home_assistant_release FOLDER PYTHON PINS. It has so many packages that pip takes minutes to choose them, so uv does it.
-home_assistant_release() {
-  local folder=$home/$1
-  echo "setup: Home Assistant (${3%% *})" >&2
+# Compiles uamqp into the folder `wheels`. Its C sources predate CMake 4 and C23, and the cases don't need the optimiser.
+uamqp_wheel() {
+  local folder=$home/wheels made_of
+  made_of="$uamqp_pin $(python3 --version)"
+  installed "$folder/.made_of" "$made_of" && return
+  echo "setup: compiling uamqp" >&2
   rm -rf "$folder"
-  # shellcheck disable=SC2086
-  if "$2" -m venv "$folder" && "$folder/bin/pip" install --quiet --disable-pip-version-check "$uv_pin" >&2 &&
-    "$folder/bin/uv" pip install --quiet --python "$folder/bin/python" $3 >&2; then
-    echo "$3" >"$folder/.pins"
+  CMAKE_POLICY_VERSION_MINIMUM=3.5 CFLAGS="-std=gnu17 -O0 -fpermissive -w" \
+    "$home/venv/bin/pip" wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$folder" "$uamqp_pin" >&2
+  echo "$made_of" >"$folder/.made_of"
+}
+
+# install_home_assistant PYTHON. It has so many packages that pip takes minutes to choose them, so uv does it.
+install_home_assistant() {
+  local folder=$home/home-assistant-current pins
+  echo "setup: Home Assistant (${home_assistant_pins%% *})" >&2
+  read -ra pins <<<"$home_assistant_pins"
+  if "$1" -m venv "$folder" && "$folder/bin/pip" install --quiet --disable-pip-version-check "$uv_pin" >&2 &&
+    "$folder/bin/uv" pip install --quiet --python "$folder/bin/python" "${pins[@]}" >&2; then
+    echo "$home_assistant_pins" >"$folder/.pins"
   else
     rm -rf "$folder"
     return 1
   fi
 }
 
-# Each release needs one version of Python. The current release is preferred. If it can't be had, the file
-# home-assistant.missing says why, and the cases use the older release.
+# Each release supports one version of Python. If it can't be installed, the file home-assistant.missing says why, and
+# its cases are skipped.
 home_assistant() {
   local python=python3.14 reason=
   installed "$home/home-assistant-current/.pins" "$home_assistant_pins" && return
@@ -123,18 +146,11 @@ home_assistant() {
     reason=$(.ci/conda-forge.sh "$home/home-assistant-python" "$home_assistant_python_pin") || reason="it needs Python 3.14, and $reason"
   fi
   if [ -z "$reason" ]; then
-    home_assistant_release home-assistant-current "$python" "$home_assistant_pins" && return
+    install_home_assistant "$python" && return
     reason="its packages can't be installed"
   fi
   echo "$reason" >"$home/home-assistant.missing"
-  echo "setup: no current Home Assistant: $reason" >&2
-
-  installed "$home/home-assistant/.pins" "$older_home_assistant_pins" && return
-  if ! python3 -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11))'; then
-    echo "setup: no older Home Assistant either: it needs Python 3.11, here is $(python3 --version)" >&2
-  elif ! home_assistant_release home-assistant python3 "$older_home_assistant_pins"; then
-    echo "setup: no older Home Assistant either: its packages can't be installed" >&2
-  fi
+  echo "setup: no Home Assistant: $reason" >&2
 }
 
 # The IoT extension isn't on PyPI. Without its wheel in FLEETLINE_AZURE_IOT_EXTENSION, the cases of the Azure CLI are skipped.
@@ -276,10 +292,12 @@ install_test() {
 }
 
 install_all() {
+  # Before the jobs, because both the cases and a function app need it.
+  uamqp_wheel
   # The longest jobs start first.
   job jepsen/interop/dotnet/build.sh --basic
   job go_java_and_apps
-  job python_packages venv "$python_pins"
+  job python_packages venv "$python_pins" --find-links "$home/wheels"
   job node_packages azurite "$azurite_pins"
   # Only a few of moto's services are ever imported.
   job python_packages moto "$moto_pins" --no-compile
@@ -322,6 +340,7 @@ install_release() {
 [[ $tier =~ ^(test|all|wasm|release)$ ]] || { echo "usage: setup.sh [test|all|wasm|release] [--system]" >&2; exit 64; }
 system_packages
 if [ "${2:-}" = --system ]; then exit 0; fi
+remove_outdated_environments
 failures=$(mktemp)
 trap 'rm -f "$failures"' EXIT
 case $tier in

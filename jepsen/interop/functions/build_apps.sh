@@ -31,9 +31,15 @@ compile_go() {
 
 WORKER_LANGUAGES=java JAVAC_LINTS="-Xlint:all -Werror" broker/services/workers/setup.sh
 build typescript compile_typescript
+# Compiled packages must fit the worker's Python, which can differ from the Python of the cases.
+python=$PWD/target/workers/python/bin/python
+version=$("$python" --version)
 for app in python_sdk python_durable; do
-  build "$app" "$PWD/target/interop/venv/bin/pip" install --quiet --disable-pip-version-check --no-compile \
-    --requirement requirements.txt --target .python_packages/lib/site-packages
+  stamp=target/interop/apps/$app.python
+  [ "$(cat "$stamp" 2>/dev/null)" = "$version" ] || rm -rf "target/interop/apps/$app"
+  build "$app" "$python" -m pip install --quiet --disable-pip-version-check --no-compile \
+    --find-links "$PWD/target/interop/wheels" --requirement requirements.txt --target .python_packages/lib/site-packages
+  echo "$version" >"$stamp"
 done
 build node_durable npm install --loglevel error --no-audit --no-fund --ignore-scripts
 build java mvn --quiet --batch-mode package

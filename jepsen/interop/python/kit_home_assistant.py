@@ -16,25 +16,24 @@ from kit import WAIT_S, hub, skip, until
 from kit_ports import free_ports
 from kit_topics import PASSWORD, make_client, named
 
-# setup.sh installs the current release, or else an older one and a file that says why.
+# setup.sh installs it, or writes a file that says why it can't.
 INSTALLED = Path(__file__).parents[3] / "target/interop"
-CURRENT, OLDER = INSTALLED / "home-assistant-current/bin/hass", INSTALLED / "home-assistant/bin/hass"
-WHY_NOT_CURRENT = INSTALLED / "home-assistant.missing"
-PROGRAM = CURRENT if CURRENT.exists() else OLDER
+PROGRAM = INSTALLED / "home-assistant-current/bin/hass"
+WHY_MISSING = INSTALLED / "home-assistant.missing"
 # It loads its integrations first.
 START_S = 4 * WAIT_S
 
 
-def why_not_current() -> str:
-    if WHY_NOT_CURRENT.exists():
-        return WHY_NOT_CURRENT.read_text(encoding="utf-8").strip()
+def why_missing() -> str:
+    if WHY_MISSING.exists():
+        return WHY_MISSING.read_text(encoding="utf-8").strip()
     return "setup.sh hasn't installed it"
 
 
 def new_home() -> str:
     """Registers an MQTT user. Its name is also the first level of the home's topics."""
     if not PROGRAM.exists():
-        skip(f"Home Assistant isn't installed: {why_not_current()}")
+        skip(f"Home Assistant isn't installed: {why_missing()}")
     root = named("home")
     make_client(root)
     return root
@@ -102,16 +101,12 @@ def _configure(folder: Path, root: str, port: int, configuration: dict[str, Any]
     }
     entry = {"version": 1, "title": "hub", "source": "user"}
     entries = [{**entry, "entry_id": root, "domain": "mqtt", "data": broker}]
-    http = {"server_host": ["127.0.0.1"], "server_port": port}
     (folder / ".storage").mkdir()
-    if PROGRAM == CURRENT:
-        # These two would use the network beyond this machine.
-        for domain in ("analytics", "marketplace"):
-            entries.append({**entry, "entry_id": domain, "domain": domain, "data": {}, "disabled_by": "user"})
-        # HTTP settings in YAML would count as a trial, which ends with a restart after five minutes.
-        store("http", 1, http)
-    else:
-        configuration = {**configuration, "http": http}
+    # These two would use the network beyond this machine.
+    for domain in ("analytics", "marketplace"):
+        entries.append({**entry, "entry_id": domain, "domain": domain, "data": {}, "disabled_by": "user"})
+    # HTTP settings in YAML would count as a trial, which ends with a restart after five minutes.
+    store("http", 1, {"server_host": ["127.0.0.1"], "server_port": port})
     store("core.config_entries", 1, {"entries": entries})
     # YAML contains JSON.
     (folder / "configuration.yaml").write_text(json.dumps(configuration), encoding="utf-8")
