@@ -14,6 +14,7 @@ Exits with 1 when a case has failed. Standard library only.
 import argparse
 import fcntl
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -78,6 +79,9 @@ CONFLICTS = {
     "0.4.0": [("topics.auth_service.logins", "topics.auth_service.reconnects")],
 }
 
+# Pins of releases that have no build for today's Python, and the nearest versions that have one.
+REPLACED_PINS = {"confluent-kafka==2.16.1": "confluent-kafka==2.16.2"}
+
 
 class Difference(NamedTuple):
     """Why a case of a release fails today, and a part of its failure message."""
@@ -122,7 +126,9 @@ def compare(outcomes: list[Outcome], listed: dict[str, Difference], is_chosen: C
 def extract(commit: str, tree: Path) -> bool:
     """Puts a commit's files into `tree`, unless they are there. Returns False if git lacks the commit."""
     stamp = tree / ".commit"
-    if stamp.exists() and stamp.read_text(encoding="ascii") == commit:
+    # The tree also holds virtual environments, and a release's script would reuse those of another Python.
+    made_of = f"{commit} {platform.python_version()} {REPLACED_PINS}"
+    if stamp.exists() and stamp.read_text(encoding="ascii") == made_of:
         return True
     if subprocess.run(["git", "cat-file", "-e", commit], cwd=ROOT, capture_output=True, check=False).returncode:
         return False
@@ -130,8 +136,17 @@ def extract(commit: str, tree: Path) -> bool:
     shutil.rmtree(tree, ignore_errors=True)
     tree.mkdir()
     subprocess.run(["tar", "--extract", "--no-same-owner"], cwd=tree, input=archive, check=True)
-    stamp.write_text(commit, encoding="ascii")
+    replace_pins(tree / "jepsen/interop/setup.sh")
+    stamp.write_text(made_of, encoding="ascii")
     return True
+
+
+def replace_pins(script: Path) -> None:
+    """Applies `REPLACED_PINS` to a release's `setup.sh`."""
+    text = script.read_text(encoding="utf-8")
+    for old, new in REPLACED_PINS.items():
+        text = text.replace(old, new)
+    script.write_text(text, encoding="utf-8")
 
 
 class Run:
@@ -171,9 +186,13 @@ class Run:
         return compare(outcomes, differences().get(self.release, {}), self.is_chosen)
 
     def _install(self) -> bool:
+        # A release's script can't compile uamqp with today's tools, so it gets the wheel that today's script has made.
+        links = [*os.environ.get("PIP_FIND_LINKS", "").split(), (TARGET / "interop/wheels").as_uri()]
+        variables = os.environ | ({} if self.options.quick else {"PIP_FIND_LINKS": " ".join(links)})
+
         def set_up(folder: Path) -> bool:
             command = [folder / "setup.sh", "test" if self.options.quick else "release"]
-            return self.options.no_setup or subprocess.run(command, check=False).returncode == 0
+            return self.options.no_setup or subprocess.run(command, env=variables, check=False).returncode == 0
 
         if not set_up(HERE):
             return False
