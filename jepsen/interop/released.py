@@ -79,8 +79,13 @@ CONFLICTS = {
     "0.4.0": [("topics.auth_service.logins", "topics.auth_service.reconnects")],
 }
 
-# Pins of releases that have no build for today's Python, and the nearest versions that have one.
-REPLACED_PINS = {"confluent-kafka==2.16.1": "confluent-kafka==2.16.2"}
+# What a release's setup and harness need for today's Python: a file, a text in it, and the new text. Never for a case.
+REPLACEMENTS = (
+    # The older version has no wheel for Python 3.15.
+    ("setup.sh", "confluent-kafka==2.16.1", "confluent-kafka==2.16.2"),
+    # See `pidfd_open` in today's file.
+    ("harness/warm.py", "os.pidfd_open(pid)", '__import__("ctypes").CDLL(None).syscall(434, pid, 0)'),
+)
 
 
 class Difference(NamedTuple):
@@ -127,7 +132,7 @@ def extract(commit: str, tree: Path) -> bool:
     """Puts a commit's files into `tree`, unless they are there. Returns False if git lacks the commit."""
     stamp = tree / ".commit"
     # The tree also holds virtual environments, and a release's script would reuse those of another Python.
-    made_of = f"{commit} {platform.python_version()} {REPLACED_PINS}"
+    made_of = f"{commit} {platform.python_version()} {REPLACEMENTS}"
     if stamp.exists() and stamp.read_text(encoding="ascii") == made_of:
         return True
     if subprocess.run(["git", "cat-file", "-e", commit], cwd=ROOT, capture_output=True, check=False).returncode:
@@ -136,17 +141,11 @@ def extract(commit: str, tree: Path) -> bool:
     shutil.rmtree(tree, ignore_errors=True)
     tree.mkdir()
     subprocess.run(["tar", "--extract", "--no-same-owner"], cwd=tree, input=archive, check=True)
-    replace_pins(tree / "jepsen/interop/setup.sh")
+    for name, old, new in REPLACEMENTS:
+        file = tree / "jepsen/interop" / name
+        file.write_text(file.read_text(encoding="utf-8").replace(old, new), encoding="utf-8")
     stamp.write_text(made_of, encoding="ascii")
     return True
-
-
-def replace_pins(script: Path) -> None:
-    """Applies `REPLACED_PINS` to a release's `setup.sh`."""
-    text = script.read_text(encoding="utf-8")
-    for old, new in REPLACED_PINS.items():
-        text = text.replace(old, new)
-    script.write_text(text, encoding="utf-8")
 
 
 class Run:

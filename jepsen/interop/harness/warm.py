@@ -9,6 +9,7 @@ its own, which ends with it. Nothing that a case does reaches the next one.
 """
 
 import contextlib
+import ctypes
 import gc
 import importlib.util
 import json
@@ -21,6 +22,7 @@ import sys
 import kit
 
 READ_BYTES = 65536
+SYS_PIDFD_OPEN = 434
 
 
 def read_cases(files: list[str]) -> dict[str, tuple[str, str]]:
@@ -57,6 +59,14 @@ def begin(asked: dict[str, str]) -> int:
         os._exit(1)
 
 
+def pidfd_open(pid: int) -> int:
+    """Like `os.pidfd_open`, which is missing from a Python that was built with old kernel headers."""
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open has failed")
+    return descriptor
+
+
 def tell(told: dict[str, object]) -> None:
     os.write(1, json.dumps(told).encode() + b"\n")
 
@@ -85,7 +95,7 @@ def serve() -> None:
                         continue
                     pid = begin(asked)
                     running[pid] = asked["name"]
-                    selector.register(os.pidfd_open(pid), selectors.EVENT_READ, pid)
+                    selector.register(pidfd_open(pid), selectors.EVENT_READ, pid)
                 continue
             selector.unregister(key.fd)
             os.close(key.fd)
