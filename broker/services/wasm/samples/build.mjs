@@ -7,9 +7,10 @@
 // A batch fails with a text (`fleetline.wit`), so what the function throws is made one on its way out.
 import { copyFile, mkdtemp, rename, rm, writeFile } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
-import { join, resolve } from 'node:path';
+import { dirname, join, resolve } from 'node:path';
 
 import { componentize } from '@bytecodealliance/componentize-js';
+import { _addPreopen } from '@bytecodealliance/preview2-shim/filesystem';
 
 const WRAPPER = `
 import * as app from './function.js';
@@ -27,6 +28,8 @@ const [source, witPath, output] = process.argv.slice(2).map((path) => resolve(pa
 const folder = await mkdtemp(join(tmpdir(), 'fleetline-wasm-'));
 // componentize compares paths as text. In /tmp/fleetline it would take /tmp/fleetline-wasm-… for a subfolder.
 process.chdir(folder);
+// componentize reads the WIT file from a component, which sees only the folders that it is given.
+_addPreopen(dirname(witPath), dirname(witPath));
 try {
   const sourcePath = join(folder, 'wrapper.js');
   await copyFile(source, join(folder, 'function.js'));
