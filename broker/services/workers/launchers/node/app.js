@@ -24,6 +24,22 @@ const capabilities = () => ({
 
 const success = () => ({ status: 'Success' });
 
+/** The synchronous form of the hook in `resolve.mjs`. */
+function resolveWithFallback(parentURL) {
+  return (specifier, context, next) => {
+    try {
+      return next(specifier, context);
+    } catch (error) {
+      if (error.code !== 'ERR_MODULE_NOT_FOUND' || /^[./]|^[a-z]+:/i.test(specifier)) throw error;
+      try {
+        return next(specifier, { ...context, parentURL });
+      } catch {
+        throw error;
+      }
+    }
+  };
+}
+
 function failure(error) {
   const isError = error instanceof Error;
   const exception = {
@@ -68,8 +84,12 @@ class App {
     process.env.NODE_PATH = [process.env.NODE_PATH, this.packages].filter(Boolean).join(path.delimiter);
     Module._initPaths();
     const own = path.join(this.root, 'node_modules', '@azure', 'functions');
-    if (!fs.existsSync(own) && Module.register) {
-      const parentURL = pathToFileURL(path.join(this.packages, '..', 'package.json')).href;
+    if (fs.existsSync(own)) return;
+    const parentURL = pathToFileURL(path.join(this.packages, '..', 'package.json')).href;
+    // From Node 26 on, `register` writes a deprecation warning into the app's log.
+    if (parseInt(process.versions.node, 10) >= 26) {
+      Module.registerHooks({ resolve: resolveWithFallback(parentURL) });
+    } else if (Module.register) {
       Module.register(pathToFileURL(path.join(__dirname, 'resolve.mjs')).href, { data: { parentURL } });
     }
   }
