@@ -79,12 +79,14 @@ CONFLICTS = {
     "0.4.0": [("topics.auth_service.logins", "topics.auth_service.reconnects")],
 }
 
+HANDLER_ORDER = (HERE / "python/kit_handler_order.py").read_text(encoding="ascii")
 # What a release's setup and harness need for today's Python: a file, a text in it, and the new text. Never for a case.
 REPLACEMENTS = (
     # The older version has no wheel for Python 3.15.
     ("setup.sh", "confluent-kafka==2.16.1", "confluent-kafka==2.16.2"),
     # See `pidfd_open` in today's file.
     ("harness/warm.py", "os.pidfd_open(pid)", '__import__("ctypes").CDLL(None).syscall(434, pid, 0)'),
+    ("python/kit_device.py", "\nTRANSPORTS = ", f"\n{HANDLER_ORDER}\nTRANSPORTS = "),
 )
 
 

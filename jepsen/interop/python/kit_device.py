@@ -1,6 +1,6 @@
 """Making device and module clients of `azure-iot-device`, and watching what they receive.
 
-Used by the files whose cases drive that SDK. The SDK is used as published; only its options differ.
+Used by the files whose cases drive that SDK. The SDK is used as published, except for `kit_handler_order.py`.
 """
 
 import ssl
@@ -10,6 +10,7 @@ import urllib.request
 
 from azure.iot.device import IoTHubDeviceClient, IoTHubModuleClient, Message, MethodResponse
 
+import kit_handler_order  # noqa: F401
 from kit import WAIT_S, Inbox, authority, equal, expect, invoke, patch_desired, runner, send_command, until
 
 TRANSPORTS = {"mqtt": {}, "ws": {"websockets": True}}
