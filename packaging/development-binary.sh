@@ -38,8 +38,8 @@ set -e
 "$SYSTEM_CC" -Wl,--start-group "${@/#"$ROCKSDB_LIB_DIR"/"$STATIC_ROCKSDB"}" -Wl,--end-group -o "$SELF_CONTAINED"
 END
 chmod +x "$work/rustc" "$work/linker/cc"
-# Cargo builds a program whose file in deps is missing.
-find "$debug/deps" -maxdepth 1 -samefile "$debug/fleetline" -delete
+# Cargo builds a program whose file in its build directory is missing.
+find "$debug/build/fleetline" -samefile "$debug/fleetline" -delete
 RUSTC_WRAPPER=$work/rustc build
 packaging/check-binary.sh "$SELF_CONTAINED"
 echo "$SELF_CONTAINED"

@@ -34,8 +34,8 @@ fn build_for(program: &Path) -> Result<(), String> {
     if fleetline_types::zoo::ENABLED {
         return Ok(());
     }
-    // A test program is TARGET/PROFILE/deps/NAME.
-    let profile = program.parent().filter(|dir| dir.ends_with("deps")).and_then(Path::parent);
+    // A test program is TARGET/PROFILE/build/PACKAGE/HASH/out/NAME.
+    let profile = program.ancestors().nth(4).filter(|dir| dir.ends_with("build")).and_then(Path::parent);
     let place = profile.and_then(|dir| Some((dir.parent()?, dir.file_name()?)));
     let (Some(cargo), Some((target, profile))) = (env::var_os("CARGO"), place) else { return Ok(()) };
 
