@@ -31,7 +31,7 @@ find_missing() {
 
 stop() { echo "setup: $1" >&2; exit 1; }
 
-command -v cargo >/dev/null || stop "cargo is missing. Install a Rust toolchain (1.95 or later) first, then run this again."
+command -v cargo >/dev/null || stop "cargo is missing. Install a Rust toolchain (1.100 or later) first, then run this again."
 find_missing "$@"
 if [ ${#missing[@]} -eq 0 ]; then exit 0; fi
 command -v apt-get >/dev/null || stop "please install: ${missing[*]} (no apt-get here to do it)"

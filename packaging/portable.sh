@@ -15,7 +15,7 @@ lto=${LTO:-$pgo}
 if [[ $pgo$lto != [01][01] ]]; then echo "PGO and LTO must be 0 or 1" >&2; exit 1; fi
 if [ "$pgo$lto" != 00 ] && [ "$profile" != release ]; then echo "PGO and LTO need PROFILE=release" >&2; exit 1; fi
 glibc=2.28
-zigbuild=0.24.1
+zigbuild=0.25.1
 zig=0.17.1
 
 target=$architecture-unknown-linux-gnu

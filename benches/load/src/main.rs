@@ -319,7 +319,7 @@ async fn main() -> Outcome<()> {
     if let Some(missing) = arguments.baseline.as_ref().filter(|path| !path.is_file()) {
         return Err(format!("{}: no such file", missing.display()).into());
     }
-    drop(rustls::crypto::ring::default_provider().install_default());
+    drop(fleetline_crypto::provider().install_default());
     let mut terminate = signal(SignalKind::terminate())?;
     // An early exit drops the running cases, which kill their servers.
     tokio::select! {

@@ -90,8 +90,7 @@ impl Nodes for Hub {
 
     async fn part(&self, _node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
         sleep(RESPONSE_DELAY).await;
-        if self.outages.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
-        {
+        if self.outages.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
             return Err(Refusal::Silent("no quorum".to_owned()));
         }
         let log = &self.logs[&request.group.0];

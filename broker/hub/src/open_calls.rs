@@ -50,7 +50,8 @@ impl CallGate {
     /// Opens a call, unless the gate is paused.
     pub fn try_open(&self) -> Option<OpenCall> {
         // The call is counted first, so that a concurrent pause sees it.
-        Some(self.force_open()).filter(|_| !self.is_paused())
+        let call = self.force_open();
+        (!self.is_paused()).then_some(call)
     }
 
     /// Opens a call as soon as the gate isn't paused.
@@ -88,7 +89,7 @@ impl CallGate {
     pub async fn unless_paused<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            output = work => Some(output).filter(|_| !self.is_paused()),
+            output = work => (!self.is_paused()).then_some(output),
             () = self.paused() => None,
         }
     }

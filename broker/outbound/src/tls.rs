@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -105,7 +104,7 @@ fn builder(authority: Option<&str>) -> Result<ConfigBuilder<ClientConfig, WantsC
 
 fn builder_with(verifier: Verifier) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
     let verifier = Arc::new(verifier);
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(fleetline_crypto::provider()));
     Ok(builder.with_safe_default_protocol_versions()?.dangerous().with_custom_certificate_verifier(verifier))
 }
 
@@ -171,7 +170,7 @@ struct Verifier {
 
 impl Verifier {
     fn new(trusted: Reloading<Trusted>) -> Verifier {
-        Verifier { trusted, algorithms: default_provider().signature_verification_algorithms }
+        Verifier { trusted, algorithms: fleetline_crypto::provider().signature_verification_algorithms }
     }
 
     fn of_pem(pem: &str) -> Verifier {

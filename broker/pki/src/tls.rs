@@ -190,7 +190,7 @@ pub(crate) fn finish_client(mut config: ClientConfig, alpn: &[&[u8]]) -> Arc<Cli
 }
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(fleetline_crypto::provider())
 }
 
 pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =

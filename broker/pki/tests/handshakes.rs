@@ -277,7 +277,7 @@ fn a_second_key() {
     let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).unwrap();
     identity_of(&der).unwrap_err();
     let live = LiveKey::new(certified_key(&node.certificate_pem, &node.key_pem).unwrap());
-    let provider = rustls::crypto::ring::default_provider;
+    let provider = fleetline_crypto::provider;
     let server = |live: &Arc<LiveKey>| {
         let config = ServerConfig::builder_with_provider(Arc::new(provider()));
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();

@@ -187,7 +187,7 @@ fn main() -> ExitCode {
     // untouched, and each touch would cost 2 MiB. If the system forbids this, the process only uses more memory.
     let _only_memory = rustix::thread::disable_transparent_huge_pages(true);
     // Before anything else uses TLS: the provider is chosen here, not by a dependency's features.
-    if rustls::crypto::ring::default_provider().install_default().is_err() {
+    if fleetline_crypto::provider().install_default().is_err() {
         output::progress("error: a TLS provider was installed twice");
         return ExitCode::from(1);
     }

@@ -156,7 +156,7 @@ mod tests {
             let (before, rest) = rest.split_once('"')?;
             let is_inside = !before.contains([';', '{', '}'])
                 && before.matches(')').count() == before.matches('(').count();
-            Some(rest.split_once('"')?.0).filter(|_| is_inside)
+            is_inside.then_some(rest.split_once('"')?.0)
         })
     }
 

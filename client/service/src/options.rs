@@ -142,7 +142,7 @@ impl ClientOptions {
         for cert in certificates(&self.authority_pem, "authority_pem")? {
             roots.add(cert).map_err(|e| OptionsError::Invalid(format!("authority_pem: {e}")))?;
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(fleetline_crypto::provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|e| OptionsError::Invalid(e.to_string()))?

@@ -373,13 +373,13 @@ fn frames(input: &mut Input<'_>) -> Vec<u8> {
             }
             4 | 5 => {
                 let flow = Flow {
-                    next_incoming_id: Some(input.number() as u32).filter(|_| input.flag()),
+                    next_incoming_id: optional(input.number() as u32, input.flag()),
                     incoming_window: input.number() as u32,
                     next_outgoing_id: input.number() as u32,
                     outgoing_window: input.number() as u32,
-                    handle: Some(input.number() as u32).filter(|_| input.below(4) != 0),
-                    delivery_count: Some(input.number() as u32).filter(|_| input.flag()),
-                    link_credit: Some(input.number() as u32).filter(|_| input.below(4) != 0),
+                    handle: optional(input.number() as u32, input.below(4) != 0),
+                    delivery_count: optional(input.number() as u32, input.flag()),
+                    link_credit: optional(input.number() as u32, input.below(4) != 0),
                     drain: input.flag(),
                     echo: input.flag(),
                     ..Flow::default()
@@ -389,9 +389,9 @@ fn frames(input: &mut Input<'_>) -> Vec<u8> {
             6 | 7 => {
                 let transfer = Transfer {
                     handle: input.number() as u32,
-                    delivery_id: Some(input.number() as u32).filter(|_| input.below(4) != 0),
-                    delivery_tag: Some(&b"tag"[..]).filter(|_| input.below(4) != 0),
-                    settled: Some(input.flag()).filter(|_| input.flag()),
+                    delivery_id: optional(input.number() as u32, input.below(4) != 0),
+                    delivery_tag: optional(&b"tag"[..], input.below(4) != 0),
+                    settled: optional(input.flag(), input.flag()),
                     more: input.below(3) == 0,
                     aborted: input.below(8) == 0,
                     ..Transfer::default()
@@ -402,9 +402,9 @@ fn frames(input: &mut Input<'_>) -> Vec<u8> {
                 let disposition = Disposition {
                     role: if input.flag() { Role::Receiver } else { Role::Sender },
                     first: input.number() as u32,
-                    last: Some(input.number() as u32).filter(|_| input.flag()),
+                    last: optional(input.number() as u32, input.flag()),
                     settled: input.flag(),
-                    state: Some(DeliveryState::Accepted).filter(|_| input.flag()),
+                    state: optional(DeliveryState::Accepted, input.flag()),
                 };
                 put(&mut out, channel, &Performative::Disposition(disposition), &[]);
             }
@@ -424,4 +424,9 @@ fn put(out: &mut Vec<u8>, channel: u16, performative: &Performative<'_>, payload
     performative.write(out);
     out.extend_from_slice(payload);
     finish_frame(out, start);
+}
+
+/// A field that may be absent. The corpus has the bytes of the value before those that decide about it.
+fn optional<T>(value: T, is_present: bool) -> Option<T> {
+    is_present.then_some(value)
 }

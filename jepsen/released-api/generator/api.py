@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 Json = Any
-# The version of rustdoc's JSON that this generator understands. Rust 1.95 writes it.
-FORMAT_VERSION = 57
+# The version of rustdoc's JSON that this generator understands. Rust 1.100 writes it.
+FORMAT_VERSION = 61
 
 
 def tagged(value: Json) -> tuple[str, Json]:
@@ -21,7 +21,7 @@ class Crate:
     def __init__(self, file: Path) -> None:
         data = json.loads(file.read_text())
         if data["format_version"] != FORMAT_VERSION:
-            raise SystemExit(f"{file} has format {data['format_version']}, not {FORMAT_VERSION}: use Rust 1.95")
+            raise SystemExit(f"{file} has format {data['format_version']}, not {FORMAT_VERSION}: use Rust 1.100")
         self.name = file.stem
         self.root: int = data["root"]
         self.items: dict[int, Json] = {int(id): item for id, item in data["index"].items()}

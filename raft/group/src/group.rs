@@ -461,7 +461,7 @@ impl Group {
     pub fn has_reader(&self) -> bool {
         let less = |left: u32| left.checked_sub(1);
         self.group == GroupId::CONTROL
-            || self.reader.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+            || self.reader.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 
     /// Changes whenever term, leader, membership or progress do.

@@ -468,7 +468,7 @@ impl StateStore for RocksState {
         self.iterators.during(flush).map_err(|error| self.damage.in_store(error))?;
         // Two flushes at once may both have seen the same bytes.
         let less = |now: u64| Some(now.saturating_sub(written));
-        let _ = self.unflushed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        let _ = self.unflushed_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, less);
         self.spare
             .iter()
             .try_for_each(|spare| spare.update(&self.db))

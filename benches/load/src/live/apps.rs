@@ -216,7 +216,7 @@ fn component(job: Job) -> Outcome<Vec<u8>> {
     let package = resolve.push_str("fleetline.wit", WIT)?;
     let world = resolve.select_world(&[package], Some("function"))?;
     let mut module = wat::parse_str(text)?;
-    embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8)?;
+    embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8, false)?;
     Ok(ComponentEncoder::default().module(&module)?.encode()?)
 }
 

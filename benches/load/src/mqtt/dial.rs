@@ -93,7 +93,10 @@ pub fn trust(authority_pem: &str) -> Outcome<TlsConnector> {
     if roots.is_empty() {
         return Err("no certificate to trust".into());
     }
-    let mut config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let mut config = rustls::ClientConfig::builder_with_provider(Arc::new(fleetline_crypto::provider()))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     config.resumption = rustls::client::Resumption::disabled();
     Ok(TlsConnector::from(Arc::new(config)))
 }

@@ -145,7 +145,9 @@ mod tests {
     async fn devices_are_made_in_hundreds() {
         let made = rcgen::generate_simple_self_signed([dial::HOST.to_owned()]).unwrap();
         let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-        let config = rustls::ServerConfig::builder()
+        let config = rustls::ServerConfig::builder_with_provider(Arc::new(fleetline_crypto::provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_no_client_auth()
             .with_single_cert(vec![made.cert.der().clone()], key)
             .unwrap();

@@ -50,7 +50,7 @@ impl Shared {
 pub async fn run(shared: Arc<Shared>, devices: Range<usize>) {
     let mut node = shared.home_of(devices.start);
     let mut gateway = Gateway { shared: &shared, devices, turns: 0, backoff: Backoff::default() };
-    for attempt in gateway.devices.start / shared.gateway_devices.. {
+    for attempt in gateway.devices.start / shared.gateway_devices..=usize::MAX {
         let Err(error) = gateway.serve(node).await;
         shared.observed.lock().refused(format!("connection to node {node}: {error}"));
         // The gateways of a lost node spread evenly over the other nodes.

@@ -209,7 +209,7 @@ impl Issuer {
     /// Limits the rate of warnings that callers can cause.
     pub(super) fn may_warn(&self, now_secs: u64) -> bool {
         let advance = |next: u64| (now_secs >= next).then_some(now_secs + WARNING_INTERVAL_SECS);
-        self.0.next_warning_secs.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok()
+        self.0.next_warning_secs.try_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok()
     }
 
     /// Fetches in a task of its own, because the caller may go away while others wait for the same result. The task returns

@@ -155,7 +155,7 @@ impl Nodes for Slow {
     async fn part(&self, node: &NodeInfo, request: ArchiveRequest) -> Result<ArchivePiece, Refusal> {
         let is_last = request.offset == 8;
         let fails = |left: u32| left.checked_sub(1);
-        if is_last && self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fails).is_ok() {
+        if is_last && self.failures.try_update(Ordering::Relaxed, Ordering::Relaxed, fails).is_ok() {
             return Err(self.refusal.clone());
         }
         self.begun.fetch_add(u32::from(request.offset == 0), Ordering::Relaxed);

@@ -271,7 +271,7 @@ fn check_endpoint(
 /// `main` has already done this, but a program that embeds a node may not have.
 fn choose_tls_provider() {
     if rustls::crypto::CryptoProvider::get_default().is_none()
-        && rustls::crypto::ring::default_provider().install_default().is_err()
+        && fleetline_crypto::provider().install_default().is_err()
     {
         tracing::debug!("a TLS provider is already installed");
     }

@@ -126,7 +126,7 @@ fn listing_root(page: &[u8], is_sent_as_html: bool) -> Option<String> {
     loop {
         match reader.read_event() {
             Ok(Event::Start(root) | Event::Empty(root)) => {
-                let name = String::from_utf8_lossy(root.local_name().as_ref()).to_ascii_lowercase();
+                let name = root.local_name().as_ref().to_ascii_lowercase();
                 let is_other = ["html", "error", "fault", "exception"].iter().any(|word| name.contains(word));
                 if name.starts_with("list") {
                     return Some("list".to_owned());

@@ -126,7 +126,7 @@ pub(crate) fn keep(
     sections.sort_by_key(|section| section.kind as u8);
     for section in sections {
         match section.kind {
-            SectionKind::Header => header = Some(section.raw).filter(|_| !section.value.is_null()),
+            SectionKind::Header => header = (!section.value.is_null()).then_some(section.raw),
             SectionKind::DeliveryAnnotations | SectionKind::MessageAnnotations => {}
             SectionKind::Properties => {
                 MessageWriter::new(&mut head).properties(&message.properties()?);

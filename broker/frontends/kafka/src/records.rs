@@ -25,7 +25,7 @@ use fleetline_iothub::bag::{SystemProperty, is_stamped_name};
 use fleetline_kafka::{BatchWriter, ErrorCode, RecordBatch};
 use fleetline_types::TimestampMs;
 use fleetline_types::utc::format_time;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::errors::Refusal;
 use crate::known_configs::RecordRules;
@@ -81,7 +81,7 @@ pub(crate) fn to_stored(
         let key = record.key.unwrap_or_default();
         let empty_key = if record.key.is_some() && key.is_empty() { KAFKA_EMPTY_KEY } else { 0 };
         let null_value = if record.value.is_none() { KAFKA_NULL_VALUE } else { 0 };
-        let mut nulls: SmallVec<[u8; 8]> = smallvec![empty_key | null_value];
+        let mut nulls: SmallVec<u8, 8> = SmallVec::from([empty_key | null_value]);
         properties.clear();
         let mut rests: Vec<Vec<u8>> = Vec::new();
         for (name, value) in record.headers.filter(|(name, _)| keeps_stamps || !is_stamped_name(name)) {
@@ -134,7 +134,7 @@ pub(crate) struct Delivery {
     pub(crate) amqp_headers: bool,
 }
 
-type Headers<'a> = SmallVec<[(Cow<'a, str>, Option<Cow<'a, [u8]>>); 8]>;
+type Headers<'a> = SmallVec<(Cow<'a, str>, Option<Cow<'a, [u8]>>), 8>;
 
 /// Adds a stored record to a Kafka batch. Returns `false` if the batch doesn't take it.
 pub(crate) fn push(writer: &mut BatchWriter, record: &RecordView, delivery: Delivery) -> bool {

@@ -48,7 +48,7 @@ pub fn server_config(chain_pem: &str, key_pem: &str, alpn: &[&[u8]]) -> Result<A
         .collect::<Result<_, _>>()
         .map_err(|found| error(&found))?;
     let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|found| error(&found))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(fleetline_crypto::provider());
     let verifier = Arc::new(AnyClient { provider: provider.clone() });
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

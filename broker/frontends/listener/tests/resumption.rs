@@ -35,7 +35,7 @@ async fn a_fleet_resumes_with_its_certificates() {
         let mut roots = RootCertStore::empty();
         roots.add(hub.cert.der().clone()).unwrap();
         let key = PrivateKeyDer::try_from(device.signing_key.serialize_der()).unwrap();
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(Arc::new(fleetline_crypto::provider()));
         let builder = builder.with_protocol_versions(&[version]).unwrap().with_root_certificates(roots);
         Arc::new(builder.with_client_auth_cert(chain.clone(), key).unwrap())
     };

@@ -237,7 +237,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_member_is_reached_although_its_first_address_is_silent() {
-        drop(rustls::crypto::ring::default_provider().install_default());
+        drop(fleetline_crypto::provider().install_default());
         let config = NodeConfig { listen: "127.0.0.1:0".parse().unwrap(), ..NodeConfig::default() };
         let authority = Authority::create("0123456789abcdef").unwrap();
         let fingerprint = fingerprint_of(authority.certificate_pem()).unwrap();

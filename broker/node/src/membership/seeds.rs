@@ -403,7 +403,7 @@ mod tests {
     /// Two empty nodes find each other over the network, and ignore a third node with another cluster key.
     #[tokio::test]
     async fn empty_nodes_answer_each_other() {
-        drop(rustls::crypto::ring::default_provider().install_default());
+        drop(fleetline_crypto::provider().install_default());
         let folder = tempfile::tempdir().unwrap();
         let key = |name: &str| {
             let path = folder.path().join(name);

@@ -46,7 +46,7 @@ fn client(networks: &str, internal: &[SocketAddr]) -> HttpClient {
         response_bytes_max: 4,
         idle_connections_per_host: 1,
     };
-    HttpClient { proxies: Matcher::builder().build(), ..HttpClient::new(rule, options) }
+    HttpClient { proxies: Matcher::builder().build_strict().unwrap(), ..HttpClient::new(rule, options) }
 }
 
 async fn get(client: &HttpClient, url: &str, scope: Scope) -> Result<Response<Bytes>, OutboundError> {
@@ -96,8 +96,11 @@ async fn redirects_are_not_followed_and_bodies_are_limited() {
 async fn proxies_get_allowed_destinations_except_loopback() {
     let proxy = Server::start(OK).await;
     let direct = Server::start(OK).await;
-    let proxies =
-        Matcher::builder().all(format!("http://ann:secret@{}", proxy.address)).no("192.0.2.9").build();
+    let proxies = Matcher::builder()
+        .all(format!("http://ann:secret@{}", proxy.address))
+        .no("192.0.2.9")
+        .build_strict()
+        .unwrap();
     let client = HttpClient { proxies, ..client("192.0.2.0/24, 127.0.0.1", &[]) };
     assert_eq!(get(&client, "http://192.0.2.1/a", Scope::Standard).await.unwrap().body(), "hi");
     // The tunnel opens, and then the TLS handshake fails.

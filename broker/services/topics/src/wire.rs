@@ -4,12 +4,12 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_mqtt::{EncodeError, PacketId, Publish, PublishProperties, QoS, Version, encode};
 use fleetline_topics::Message;
 use fleetline_topics::message::{Outgoing, USER_PROPERTIES_MAX, property};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::control_characters::is_sendable;
 
 /// A message's MQTT properties. Each [`property`] occurs at most once.
-type System<'a> = SmallVec<[(u8, &'a [u8]); 7]>;
+type System<'a> = SmallVec<(u8, &'a [u8]), 7>;
 
 /// A received message in the form in which it is stored. It borrows from its packet.
 pub struct IncomingMessage<'a> {
@@ -45,7 +45,7 @@ impl<'a> IncomingMessage<'a> {
         numbers: &'a NumericProperties,
     ) -> IncomingMessage<'a> {
         let properties = &publish.properties;
-        let mut system: System<'a> = smallvec![(property::CLIENT, client.as_bytes())];
+        let mut system: System<'a> = SmallVec::from([(property::CLIENT, client.as_bytes())]);
         let mut add =
             |id: u8, value: Option<&'a [u8]>| value.into_iter().for_each(|value| system.push((id, value)));
         add(property::CONTENT_TYPE, properties.content_type.map(str::as_bytes));
@@ -163,7 +163,7 @@ pub fn publish(
     }
     let text = |value| sendable_text(head, message, value);
     let user = message.record().property_slices();
-    let user: SmallVec<[(&str, &str); 4]> =
+    let user: SmallVec<(&str, &str), 4> =
         user.filter_map(|(name, value)| text(name).zip(text(value))).collect();
     let properties = &mut packet.properties;
     (properties.message_expiry, properties.topic_alias) = (head.lives, head.alias);

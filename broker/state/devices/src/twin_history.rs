@@ -88,7 +88,7 @@ struct Ledger {
 
 impl Ledger {
     fn gaps(&self) -> Gaps {
-        self.gaps.chunks_exact(2).map(|gap| Offset(gap[0])..Offset(gap[1])).collect()
+        self.gaps.as_chunks().0.iter().map(|&[start, end]| Offset(start)..Offset(end)).collect()
     }
 
     fn position(&self, offset: u64) -> u64 {

@@ -189,7 +189,7 @@ pub fn parse_authorities(pem: &str) -> Result<RootCertStore, RestError> {
 /// A TLS configuration that trusts these CAs.
 #[doc(hidden)]
 pub fn tls_config(roots: RootCertStore) -> Arc<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(fleetline_crypto::provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions");
     Arc::new(builder.with_root_certificates(roots).with_no_client_auth())

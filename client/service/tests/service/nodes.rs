@@ -62,7 +62,7 @@ impl Authority {
     }
 
     fn server_tls(&self) -> rustls::ServerConfig {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(fleetline_crypto::provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()), provider.clone())
             .allow_unauthenticated()
             .build()
@@ -301,7 +301,7 @@ impl Authority {
     }
 
     fn tls_as(&self, identity: Option<&(String, String)>, alpn: &[u8]) -> rustls::ClientConfig {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(fleetline_crypto::provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()

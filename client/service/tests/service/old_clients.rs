@@ -84,7 +84,7 @@ async fn the_node_stores_where_a_member_starts() {
     let (connection, credit) = connect(&nodes).await;
     // The node waits only a moment for the read stream, so a slow machine needs another claim.
     let member = async {
-        for epoch in 1.. {
+        for epoch in 1..=u64::MAX {
             let claim = Request::Claim { partition: P0, group: "readers".into(), member: MemberId(1), epoch };
             call(&connection, claim).await;
             let _reader = read(&connection, ReadFrom::Latest, credit).await;

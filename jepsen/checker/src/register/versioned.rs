@@ -132,7 +132,7 @@ impl<'a> Order<'a> {
             let message = format!("a change on condition of version {} made {version}", change.epoch);
             return wrong(ViolationKind::ConditionIgnored, vec![change, first], message);
         }
-        Ok(Some(writer.1).filter(|_| !change.is_ok()))
+        Ok((!change.is_ok()).then_some(writer.1))
     }
 
     /// Sums up by rank when operations began and ended.

@@ -100,7 +100,7 @@ fn planted() {
     ];
     for (what, extra, kind) in table {
         let sent = body(73, op(Kind::Enqueue, 4, (1, 2)));
-        let sent = Some(sent).filter(|_| kind == WrongEnd);
+        let sent = (kind == WrongEnd).then_some(sent);
         match check(sound().into_iter().chain(sent).chain([extra]).collect()) {
             Verdict::Invalid(found) => assert_eq!(found.kind, kind, "{what}: {found}"),
             other => panic!("{what}: {other}"),

@@ -27,7 +27,8 @@ fn small(draw: &mut Draw) -> Vec<Record> {
     for process in 0..2 + draw.below(2) as u32 {
         let invoke = draw.below(30);
         let mut connect = op(Kind::Connect, process, (invoke, invoke + draw.below(6)));
-        connect.offset = Some(draw.below(6)).filter(|_| draw.one_in(2));
+        let offset = draw.below(6);
+        connect.offset = draw.one_in(2).then_some(offset);
         connect.outcome = draw.pick(&[Outcome::Ok, Outcome::Ok, Outcome::Unknown]);
         records.push(connect);
     }
@@ -35,7 +36,8 @@ fn small(draw: &mut Draw) -> Vec<Record> {
         let invoke = draw.below(40);
         let kind = draw.pick(&[Kind::Act, Kind::Act, Kind::Disable, Kind::Enable]);
         let mut other = op(kind, draw.below(4) as u32, (invoke, invoke + draw.below(6)));
-        other.offset = Some(draw.below(6)).filter(|_| kind != Kind::Enable && draw.one_in(2));
+        let offset = draw.below(6);
+        other.offset = (kind != Kind::Enable && draw.one_in(2)).then_some(offset);
         other.outcome = draw.pick(&[Outcome::Ok, Outcome::Ok, Outcome::Unknown]);
         records.push(other);
     }

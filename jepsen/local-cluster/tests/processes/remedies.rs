@@ -69,6 +69,7 @@ fn fault_libraries(root: &Path) -> impl Fn(&Path) -> Vec<String> + use<> {
         .args([
             "../run/src/episodes/intercept.c",
             "tests/processes/remedies/firewall.c",
+            "-std=c23",
             "-shared",
             "-fPIC",
             "-o",

@@ -87,7 +87,7 @@ fn component(device: &str, initial: u64) -> Result<Vec<u8>, Box<dyn std::error::
     let package = resolve.push_str("fleetline.wit", WIT)?;
     let world = resolve.select_world(&[package], Some("function"))?;
     let mut module = wat::parse_str(code)?;
-    embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8)?;
+    embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8, false)?;
     Ok(ComponentEncoder::default().module(&module)?.encode()?)
 }
 

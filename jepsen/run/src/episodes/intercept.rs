@@ -25,7 +25,15 @@ pub fn compile(folder: &Path) -> io::Result<PathBuf> {
     let source = folder.join("intercept.c");
     let library = folder.join("intercept.so");
     std::fs::write(&source, include_str!("intercept.c"))?;
-    run(&["cc", "-shared", "-fPIC", "-o", &library.to_string_lossy(), &source.to_string_lossy()])?;
+    run(&[
+        "cc",
+        "-std=c23",
+        "-shared",
+        "-fPIC",
+        "-o",
+        &library.to_string_lossy(),
+        &source.to_string_lossy(),
+    ])?;
     Ok(library)
 }
 

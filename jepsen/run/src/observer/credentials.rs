@@ -123,7 +123,7 @@ pub(super) async fn rotate(shared: Arc<Shared>, kind: Kind) {
     let mut issued = 0;
     let mut open_within = ANSWER_WITHIN;
     let mut late_uses = JoinSet::new();
-    for turn in 0.. {
+    for turn in 0..=usize::MAX {
         let node = shared.ready_member(turn).await;
         if let (Ok(node), 2) = (&node, valid.len()) {
             let open = open_everywhere(&shared, &valid[0], open_within).await;

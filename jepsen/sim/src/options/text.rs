@@ -150,7 +150,7 @@ mod tests {
         for seed in 1..200 {
             let one = Options::from_seed(seed, 20);
             let other = Options::from_seed(seed + 1, 9);
-            let only = Some([seed, 3].into()).filter(|_| seed % 3 == 0);
+            let only = (seed % 3 == 0).then(|| [seed, 3].into());
             let other = Options { seed, only, ..other };
             let made = one.clone().with(&other.changes_from(&one)).unwrap();
             assert_eq!(format!("{made:?}"), format!("{other:?}"));

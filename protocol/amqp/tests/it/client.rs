@@ -33,7 +33,9 @@ impl Echo {
             Event::Attach(link, attach) => match (attach.address(), attach.role) {
                 (Some("queue"), role) => {
                     engine.accept(link, &accept());
-                    self.out = Some(link).filter(|_| role == Role::Receiver).or(self.out);
+                    if role == Role::Receiver {
+                        self.out = Some(link);
+                    }
                 }
                 _ => engine.refuse(link, &Error::new(condition::NOT_FOUND, "no such node")),
             },

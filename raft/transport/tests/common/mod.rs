@@ -249,5 +249,5 @@ impl Leaf {
 }
 
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(fleetline_crypto::provider())
 }

@@ -36,7 +36,7 @@ impl Fuse {
 
     fn burn(&self) -> bool {
         let less = |left: u64| left.checked_sub(1);
-        self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_err()
+        self.left.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_err()
     }
 }
 

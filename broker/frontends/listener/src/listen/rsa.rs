@@ -43,7 +43,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use futures::FutureExt;
-    use rustls::crypto::ring::{cipher_suite, default_provider};
+    use rustls::crypto::ring::cipher_suite;
     use rustls::{ClientConfig, RootCertStore};
     use tokio_rustls::TlsConnector;
 
@@ -60,7 +60,7 @@ mod tests {
             (cipher_suite::TLS13_AES_128_GCM_SHA256, false),
         ] {
             let provider =
-                rustls::crypto::CryptoProvider { cipher_suites: vec![suite], ..default_provider() };
+                rustls::crypto::CryptoProvider { cipher_suites: vec![suite], ..fleetline_crypto::provider() };
             let client = ClientConfig::builder_with_provider(Arc::new(provider))
                 .with_protocol_versions(&[suite.version()])
                 .unwrap()

@@ -81,7 +81,7 @@ fn find_path(
     let leaf = chain.next().ok_or(webpki::Error::BadDer)?;
     let intermediates: Vec<CertificateDer<'_>> = chain.collect();
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now_secs));
-    let usual = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    let usual = fleetline_crypto::provider().signature_verification_algorithms.all;
     let upgraded = Upgraded::new(&leaf);
     let adapted = upgraded.as_ref().map(|upgraded| upgraded.algorithms(usual));
     let algorithms: Vec<&dyn SignatureVerificationAlgorithm> = match &adapted {

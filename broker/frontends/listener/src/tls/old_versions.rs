@@ -162,7 +162,7 @@ mod tests {
         let server = server_config(&own.cert.pem(), &own.signing_key.serialize_pem(), &[]).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(own.cert.der().clone()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(fleetline_crypto::provider());
         let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
         let key = provider.key_provider.load_private_key(key).unwrap();
         let identity = SingleCertAndKey::from(CertifiedKey::new(vec![certificate.clone()], key));

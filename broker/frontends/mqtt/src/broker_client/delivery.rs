@@ -382,7 +382,7 @@ impl Delivery {
                 && subscription.is_permitted(&client.rights, message))
             .then_some(&subscription.row)
         };
-        let mut matched = SmallVec::<[&SubscriptionRow; 4]>::new();
+        let mut matched = SmallVec::<&SubscriptionRow, 4>::new();
         numbers.iter().filter_map(wants).for_each(|row| matched.push(row));
         if self.outbound.is_done(partition, message.offset) {
             return Sending::Skipped;

@@ -348,7 +348,7 @@ impl Outbound {
         let next = self.aliases.len() as u16 + 1;
         let alias =
             known_alias.or((next <= self.aliases_max && topic.len() <= TOPIC_BYTES_MAX).then_some(next));
-        let mut ids = SmallVec::<[u32; 4]>::new();
+        let mut ids = SmallVec::<u32, 4>::new();
         matched.iter().filter(|row| row.id > 0).for_each(|row| ids.push(row.id));
         let head = PublishHeader {
             retain: head.retain || message.retain() && matched.iter().any(|row| row.retain_as_published),

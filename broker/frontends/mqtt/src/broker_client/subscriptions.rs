@@ -19,7 +19,7 @@ use super::shared_subscriptions::share_of;
 const UNINDEXED_MAX: usize = 16;
 
 /// Numbers of subscriptions.
-pub(super) type Numbers = SmallVec<[u32; 4]>;
+pub(super) type Numbers = SmallVec<u32, 4>;
 
 /// A filter without the name of its share.
 fn without_share_name(filter: &str) -> &str {

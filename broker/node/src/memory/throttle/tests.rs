@@ -61,7 +61,7 @@ fn batch(fence: u32) -> Bytes {
 /// Kafka, AMQP and HTTP all append through the gateway's hub.
 #[tokio::test]
 async fn front_ends_get_busy_beyond_the_window_under_pressure() {
-    drop(rustls::crypto::ring::default_provider().install_default());
+    drop(fleetline_crypto::provider().install_default());
     let root = tempfile::tempdir().unwrap();
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
     let config = NodeConfig {

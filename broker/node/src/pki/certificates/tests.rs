@@ -89,7 +89,7 @@ fn rsa_client(
     authority: &TlsBundle,
     version: &'static rustls::SupportedProtocolVersion,
 ) -> Arc<ClientConfig> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = fleetline_crypto::provider();
     let algorithms = &mut provider.signature_verification_algorithms;
     let is_rsa = |(scheme, _): &&(rustls::SignatureScheme, _)| format!("{scheme:?}").starts_with("RSA");
     algorithms.mapping = algorithms.mapping.iter().filter(is_rsa).copied().collect::<Vec<_>>().leak();

@@ -137,7 +137,7 @@ fn mixed(parts: &[Segment], value: &str) -> Option<Vec<(String, String)>> {
         match part {
             Segment::Text(text) => {
                 let (before, end) = rest.split_at_checked(rest.len().checked_sub(text.len())?)?;
-                rest = Some(before).filter(|_| end.eq_ignore_ascii_case(text))?;
+                rest = end.eq_ignore_ascii_case(text).then_some(before)?;
             }
             Segment::Parameter { name, constraints, .. } => {
                 let start = match at.checked_sub(1).map(|before| &parts[before]) {

@@ -93,7 +93,7 @@ impl Queue<'_> {
 
     async fn post(self, text: &str, ttl: &str) -> Result<(), ExternalError> {
         let path = format!("{}/messages", self.name);
-        let text = quick_xml::escape::escape(text).replace('\r', "&#13;");
+        let text = quick_xml::escape::escape(text);
         let request = StorageRequest::new(self.connection.storage_account(), Method::POST, &path)
             .query("messagettl", ttl)
             .body(

@@ -192,7 +192,7 @@ impl WorkerKind for Kind {
         let mut functions = read_functions(&app);
         let left = |left: u64| left.checked_sub(1);
         if self.workers.bare_node.load(Ordering::SeqCst) == self.node
-            || self.workers.bare_starts.fetch_update(Ordering::SeqCst, Ordering::SeqCst, left).is_ok()
+            || self.workers.bare_starts.try_update(Ordering::SeqCst, Ordering::SeqCst, left).is_ok()
         {
             functions.iter_mut().for_each(|f| f.load_error = Some("the database doesn't answer".to_owned()));
         }

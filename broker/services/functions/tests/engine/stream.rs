@@ -198,7 +198,7 @@ async fn crashes() {
         handler(move |function, invocation| {
             let is_bad = bodies(&invocation.inputs[0].1)[0].contains("bad");
             let crash = is_bad
-                || crashing.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok();
+                || crashing.try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok();
             if crash {
                 Err(WorkerError::Exited { reason: "killed".into() })
             } else {

@@ -67,11 +67,7 @@ async fn only_good_tokens_open() {
             &hs256,
             &json!({ "aud": format!("{ENDPOINT}/client/?hub=other"), "exp": now + 60 }),
         ),
-        raw_token(
-            service,
-            &hs256,
-            &json!({ "aud": format!("https://other/client/?hub=chat"), "exp": now + 60 }),
-        ),
+        raw_token(service, &hs256, &json!({ "aud": "https://other/client/?hub=chat", "exp": now + 60 })),
         raw_token(service, &hs256, &json!({ "aud": aud, "exp": now + 60, "nbf": now + 3_600 })),
         "x".repeat(20_000),
         "a.b.c".to_owned(),

@@ -13,7 +13,6 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufRead
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -39,7 +38,7 @@ impl Proxy {
         let own = rcgen::generate_simple_self_signed([hub.host_name.clone()]).unwrap();
         let ca_file = cluster.root().join("proxy.pem");
         std::fs::write(&ca_file, own.cert.pem()).unwrap();
-        let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let config = ServerConfig::builder_with_provider(Arc::new(fleetline_crypto::provider()));
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let key = own.signing_key.serialize_der().try_into().unwrap();
         let tls =

@@ -118,7 +118,7 @@ async fn change_twin(shared: &Shared, device: usize, asker: &mut Asker, method: 
 /// Calls a method of one device, again and again.
 pub(super) async fn call_methods(shared: Arc<Shared>, device: usize, mut asker: Asker) {
     let id = shared.plans[device].login.device.as_str();
-    for number in 0u64.. {
+    for number in 0..=u64::MAX {
         sleep(CALL_INTERVAL).await;
         let body = json!({ "methodName": "echo", "payload": number, "responseTimeoutInSeconds": 5 });
         let call = Call::new(Method::POST, &["twins", id, "methods"]).json(&body);
