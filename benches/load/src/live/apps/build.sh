@@ -23,7 +23,7 @@ build_csharp() {
 
 build_java() {
   local worker=$root/target/workers/java jdk=${JAVA_HOME:+$JAVA_HOME/bin/}
-  "${jdk}javac" --release 17 -proc:none -Xlint:all -Werror -cp "$worker/lib/*:$worker/annotations/*" -d "$work/classes" Functions.java
+  "${jdk}javac" --release 25 -proc:none -Xlint:all -Werror -cp "$worker/lib/*:$worker/annotations/*" -d "$work/classes" Functions.java
   "${jdk}jar" --create --file "$1/bench.jar" -C "$work/classes" .
 }
 
