@@ -9,7 +9,7 @@ set -eu
 cd "$(dirname "$0")"
 
 UPLOT=1.6.32
-SIGNALR=10.0.11
+SIGNALR=11.0.0
 DAGRE=3.1.5
 TOPOJSON=3.1.0
 ATLAS=2.0.2

@@ -7,7 +7,7 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$here/../../../../..
 home=$root/target/console-browser
-pins="playwright-core@1.65.1 ws@8.23.0"
+pins="playwright-core@1.66.1 ws@8.23.4"
 
 needs=(node:nodejs npm:npm)
 if [ -z "${CHROMIUM:-}" ]; then needs+=(chromium:chromium); fi
