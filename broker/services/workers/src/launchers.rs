@@ -14,7 +14,7 @@ macro_rules! files {
     };
 }
 
-const FILES: [(&str, &str); 23] = files![
+const FILES: [(&str, &str); 24] = files![
     "python/worker.py",
     "python/fleetline_worker/__init__.py",
     "python/fleetline_worker/calls.py",
@@ -36,6 +36,7 @@ const FILES: [(&str, &str); 23] = files![
     "node/durable.js",
     "node/link.js",
     "node/network.js",
+    "node/package.json",
     "node/resolve.mjs",
     "node/v3.js",
 ];
