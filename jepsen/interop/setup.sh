@@ -278,7 +278,7 @@ system_packages() {
   if [ "$tier" != test ]; then
     needs+=(mosquitto_pub:mosquitto-clients mosquitto:mosquitto kcat:kcat chromium:chromium swtpm:swtpm
       '/usr/lib/postgresql/*/bin/initdb:postgresql' javac:default-jdk-headless mvn:maven go:golang
-      /usr/include/openssl/ssl.h:libssl-dev)
+      /usr/include/openssl/ssl.h:libssl-dev cmake:cmake)
   fi
   .ci/setup.sh "${needs[@]}"
 }

@@ -10,7 +10,7 @@ from typing import NamedTuple
 NAMES = ("test", "all", "release")
 
 # A real client for each protocol. The cases are listed by file, because this tier loads no other files.
-# These files may import only what `setup.sh test` installs.
+# These files may import only what `setup.sh test` installs. They must work with Python 3.11 and Node 18.
 TEST = {
     "python/device.py": (
         "python.mqtt.send_message",

@@ -5,7 +5,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import paho.mqtt.client as mqtt
 import requests
@@ -55,7 +55,7 @@ class Client:
         self.told = told
         self.connected.put((int(getattr(code, "value", code)), flags))
 
-    def opened(self) -> Client:
+    def opened(self) -> Self:
         """The client, once it is let in."""
         equal(self.connected.next("CONNACK")[0], 0, "CONNACK")
         return self
