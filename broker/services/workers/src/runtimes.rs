@@ -21,6 +21,7 @@ use crate::{dotnet, executable, hub_ca, java, network_filter, sandbox};
 
 /// A worker's `PATH`, unless the app's settings set it.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const RUNTIME_VERSION: &str = "FUNCTIONS_WORKER_RUNTIME_VERSION";
 
 pub(crate) struct Runtimes {
     options: Options,
@@ -196,6 +197,7 @@ impl Runtimes {
         let packages = self.accessible(&self.options.node_modules, FileAccess::to_packages)?;
         command.set("FLEETLINE_NODE_MODULES", text(&packages));
         command.read.push(packages);
+        command.read.extend(inherited_package_json(command));
         if command.environment.contains_key(network_filter::VARIABLE) {
             // In each thread, and in processes that it forks.
             command.arguments.extend(["--require".to_owned(), text(&self.launchers.join("node/network.js"))]);
@@ -210,7 +212,7 @@ impl Runtimes {
     }
 
     fn interpreter(&self, command: &mut Command, program: &Path) -> Result<(), String> {
-        command.set("FUNCTIONS_WORKER_RUNTIME_VERSION", version_of(program)?);
+        command.set(RUNTIME_VERSION, version_of(program)?);
         command.program = self.accessible(program, FileAccess::to_program)?;
         command.read.extend(sandbox::of_program(&command.program));
         Ok(())
@@ -278,6 +280,18 @@ fn java_home() -> Option<PathBuf> {
     let named = std::env::var_os("JAVA_HOME").map(|home| Path::new(&home).join("bin/java"));
     let mut programs = named.into_iter().chain(executable::of_node(Path::new("java")));
     programs.find_map(|program| Some(program.canonicalize().ok()?.parent()?.parent()?.to_owned()))
+}
+
+/// The nearest `package.json` above a Node app that has none. Node 26 exits if it can't read that file. Older versions
+/// ignore it then, so they must not get it: its `type` could change how they load the app.
+fn inherited_package_json(command: &Command) -> Option<PathBuf> {
+    let (major, _) = command.environment.get(RUNTIME_VERSION)?.split_once('.')?;
+    if major.parse::<u32>().ok()? < 26 {
+        return None;
+    }
+    let mut files = command.root.ancestors().map(|folder| folder.join("package.json"));
+    // A link would open another file to the app.
+    files.find(|file| file.is_file()).filter(|file| !file.starts_with(&command.root) && !file.is_symlink())
 }
 
 fn custom(command: &mut Command, app: &AppFolder) -> Result<(), String> {

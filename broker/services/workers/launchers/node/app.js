@@ -85,7 +85,8 @@ class App {
     Module._initPaths();
     const own = path.join(this.root, 'node_modules', '@azure', 'functions');
     if (fs.existsSync(own)) return;
-    const parentURL = pathToFileURL(path.join(this.packages, '..', 'package.json')).href;
+    // Inside node_modules, Node doesn't look for the package.json above it, which the sandbox denies.
+    const parentURL = pathToFileURL(path.join(this.packages, 'index.js')).href;
     // From Node 26 on, `register` writes a deprecation warning into the app's log.
     if (parseInt(process.versions.node, 10) >= 26) {
       Module.registerHooks({ resolve: resolveWithFallback(parentURL) });

@@ -137,6 +137,19 @@ async fn data_below_tmp_stays_closed() {
     }
 }
 
+/// Node looks for a `package.json` in the directories above an app that has none.
+#[tokio::test]
+async fn a_node_app_starts_below_another_project() {
+    let project = tempfile::tempdir().unwrap();
+    let root = project.path().join("apps/own");
+    std::fs::create_dir_all(&root).unwrap();
+    std::fs::write(root.join("index.js"), NODE).unwrap();
+    std::fs::write(project.path().join("package.json"), "{}").unwrap();
+    let node = Node::with(|options| options.run_as = RunAs::Confined).await;
+    let worker = node.workers.node().start(scripted_app(&root, &[]), node.sink.clone()).await.unwrap();
+    assert_eq!(worker.functions()[0].metadata.name, "act");
+}
+
 /// When memory runs out, the kernel kills a worker and not the node.
 #[tokio::test]
 async fn workers_are_killed_first() {
