@@ -296,6 +296,13 @@ mod tests {
     }
 
     #[test]
+    fn a_network_may_have_leading_zeros() {
+        let rule = AddressRule::new("010.001.0.0/16", &[]).unwrap();
+        assert!(check(&rule, "10.1.2.3:80", Scope::Standard).is_ok());
+        assert!(check(&rule, "8.1.2.3:80", Scope::Standard).is_err());
+    }
+
+    #[test]
     fn a_list_replaces_the_default_and_no_scope_widens_it() {
         let rule = AddressRule::new("10.1.0.0/16, 169.254.7.7,2001:db8::/32,", &[]).unwrap();
         for (address, is_allowed) in [

@@ -138,7 +138,7 @@ impl Reader<'_> {
                 let mut names = BTreeSet::new();
                 let mut entries = Vec::new();
                 for property in object.properties {
-                    let line = self.line_at(property.start());
+                    let line = self.line_at(property.range.start);
                     let name = property.name.into_string();
                     if !names.insert(name.clone()) {
                         self.repeated_keys.push(RepeatedKey {

@@ -183,9 +183,10 @@ impl Request {
         let mut request = http::Request::builder()
             .method(self.method.clone())
             .uri(format!("{}?api-version={API_VERSION}{}", self.path, self.query))
-            .header(HOST, &options.host_name)
-            .header(USER_AGENT, &options.user_agent)
-            .header(AUTHORIZATION, token)
+            // From version 1.6 on, `http` accepts UTF-8 only as bytes.
+            .header(HOST, options.host_name.as_bytes())
+            .header(USER_AGENT, options.user_agent.as_bytes())
+            .header(AUTHORIZATION, token.as_bytes())
             .body(body)
             .map_err(|error| RestError::Invalid(format!("{}: {error}", self.path)))?;
         request.headers_mut().extend(self.headers.clone());

@@ -188,3 +188,14 @@ fn attachment(fields: &Value) -> Result<SinglePart, Failure> {
         ContentType::parse(content_type).map_err(|_| invalid("has an invalid content type"))?;
     Ok(Attachment::new(name).body(bytes, content_type))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_domain_may_have_an_underscore() {
+        let found = mailboxes(&Value::from("ops@mail_relay.plant"), "To").ok().unwrap();
+        assert_eq!(found[0].email.domain(), "mail_relay.plant");
+    }
+}
