@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the sample functions as WebAssembly components: build.sh [OUT], by default target/wasm-samples.
 #
-# Needs Node 20.19 or later with npm; on Debian it installs them when they are missing, unless INSTALL_PACKAGES=0.
+# Needs Node 26 or later with npm. It installs Debian's packages if they are missing, unless INSTALL_PACKAGES=0.
 # The tool comes from the npm registry in the versions of package-lock.json, into OUT/.tool (400 MB; it may be
 # removed). What is built already isn't built again, and then nothing is fetched.
 #
