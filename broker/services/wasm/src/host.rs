@@ -148,6 +148,7 @@ impl WasmHost {
         let mut linker = self.linker.clone();
         let ty = component.component_type();
         wasi::add_to_linker(&mut linker, ty.imports(&self.engine).map(|(name, _)| name)).map_err(world)?;
+        wasi::define_resources(&mut linker, &self.engine, &ty).map_err(world)?;
         linker.define_unknown_imports_as_traps(component).map_err(world)?;
         let ready = linker.instantiate_pre(component).map_err(world)?;
         Ok(Arc::new(FunctionPre::new(ready).map_err(world)?))

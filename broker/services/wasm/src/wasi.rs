@@ -10,8 +10,9 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use ring::rand::{SecureRandom, SystemRandom};
-use wasmtime::component::{ComponentType, Lift, Linker, LinkerInstance, Lower};
-use wasmtime::{StoreContextMut, bail};
+use wasmtime::component::types::{Component, ComponentItem};
+use wasmtime::component::{ComponentType, Lift, Linker, LinkerInstance, Lower, ResourceType};
+use wasmtime::{Engine, StoreContextMut, bail};
 
 use crate::host_calls::Call;
 use crate::limits::RANDOM_BYTES_MAX;
@@ -55,6 +56,23 @@ pub(crate) fn add_to_linker<'a>(
                 linker.instance(name)?.func_wrap("insecure-seed", seed)?;
             }
             _ => output::add_to_linker(linker, interface, name)?,
+        }
+    }
+    Ok(())
+}
+
+/// Gives each imported resource the type `()`, which the functions here use. Wasmtime's stubs have a private type.
+pub(crate) fn define_resources(
+    linker: &mut Linker<Call>,
+    engine: &Engine,
+    component: &Component,
+) -> wasmtime::Result<()> {
+    for (interface, import) in component.imports(engine) {
+        let ComponentItem::ComponentInstance(instance) = import.ty else { continue };
+        for (name, export) in instance.exports(engine) {
+            if matches!(export.ty, ComponentItem::Resource(_)) {
+                linker.instance(interface)?.resource(name, ResourceType::host::<()>(), |_, _| Ok(()))?;
+            }
         }
     }
     Ok(())

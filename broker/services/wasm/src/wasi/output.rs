@@ -10,7 +10,7 @@ use wasmtime::{Result, StoreContextMut, bail};
 use crate::host_calls::Call;
 
 /// `wasi:io/streams.output-stream`. Its handle is the number of the stream, as in Unix. The type has to be
-/// `()`, as that of every resource which isn't defined: several interfaces have this one under their names.
+/// `()`, which `define_resources` gives to every resource: several interfaces have this one under their names.
 type Stream = Resource<()>;
 
 const STANDARD_INPUT: u32 = 0;
