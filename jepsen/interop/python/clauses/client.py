@@ -5,6 +5,7 @@ receive maximum, ids in use), so each scenario shows those clauses beside its ow
 """
 
 import itertools
+from typing import Self
 
 from kit import equal
 
@@ -84,7 +85,7 @@ class Client:
         self.send(self.wire.subscribe(*filters, id=(id := next(self._ids)), more=more))
         return self.expect(Kind.SUBACK, id).codes
 
-    def subscribe(self, wanted: str, options: int = 1, more: Properties = ()) -> Client:
+    def subscribe(self, wanted: str, options: int = 1, more: Properties = ()) -> Self:
         """Subscribes, and is granted the QoS of `options`."""
         equal(self.subscribe_all((wanted, options), more=more), [options & 3], f"SUBACK for {wanted}")
         return self
@@ -96,7 +97,7 @@ class Client:
 
     def publish(
         self, topic: str, payload: Text, qos: int = 1, *, retain: bool = False, more: Properties = ()
-    ) -> Client:
+    ) -> Self:
         """Publishes, with all that its QoS asks for."""
         self.send(self.wire.publish(topic, payload, qos, id := next(self._ids), retain=retain, more=more))
         if qos:
