@@ -51,7 +51,10 @@ mkdir -p "$stage/debian" && touch "$stage/debian/control"
 if prove/portable.sh "$binary" >/dev/null 2>&1; then
   needs="libc6 (>= 2.28)"
 else
-  needs=$(cd "$stage" && dpkg-shlibdeps -O "root/usr/bin/fleetline" 2>/dev/null | sed 's/^shlibs:Depends=//')
+  needs=$(cd "$stage" && dpkg-shlibdeps --warnings=0 -O "root/usr/bin/fleetline" | sed 's/^shlibs:Depends=//') || {
+    echo "hint: a library of the binary may not come from Debian. \`make package\` without BINARY needs only the C library." >&2
+    exit 1
+  }
 fi
 
 mkdir "$root/DEBIAN"
