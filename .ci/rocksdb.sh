@@ -102,12 +102,22 @@ compile() {
   mv "$work/librocksdb.a" "$2/librocksdb.a"
 }
 
+# link_runtime_statically FOLDER: programs that link this folder's RocksDB then include GCC's runtime libraries. A newer
+# compiler's shared libraries belong to no package of the system, so a program that needs them can't be packaged.
+# The linker searches this folder first, and follows these linker scripts. Flags in RUSTFLAGS would rebuild every crate.
+link_runtime_statically() {
+  if [ -n "${ROCKSDB_CXX:-}" ] || [ -e "$1/libgcc_s.so" ] || [ ! -f "$("$cxx" -print-file-name=libstdc++.a)" ]; then return; fi
+  echo 'INPUT(-l:libstdc++.a)' >"$1/libstdc++.so"
+  echo 'GROUP(-l:libgcc_eh.a -l:libgcc.a)' >"$1/libgcc_s.so"
+}
+
 # static LEVEL: compiles the library unless it is there, and prints its folder.
 static() {
   local folder
   folder=$(folder_of "$1")
   if [ ! -e "$folder/librocksdb.a" ]; then lock; fi
   if [ ! -e "$folder/librocksdb.a" ]; then compile "$1" "$folder" >&2; fi
+  link_runtime_statically "$folder"
   echo "$folder"
 }
 
