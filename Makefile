@@ -10,6 +10,7 @@ SEED ?= 1
 MINUTES ?= 10
 TARGET ?= all
 FROM ?= 0.4.0
+PROGRAMS = fleetline fleetline-load
 DEBUG = "$${CARGO_TARGET_DIR:-target}/debug"
 
 .PHONY: help run test test-all test-release setup binary test-tools fmt lint loom sim mutation-tests chaos fuzz interop \
@@ -34,7 +35,7 @@ test-tools: binary
 optimized: ## Builds the node and the load generator with the release profile, into target/release.
 	@.ci/setup.sh
 	@rocksdb=$$(.ci/rocksdb.sh --static); \
-	  ROCKSDB_LIB_DIR=$$rocksdb ROCKSDB_STATIC=1 cargo build --quiet --release -p fleetline -p fleetline-load $(CARGO_OPTIONS) >&2
+	  ROCKSDB_LIB_DIR=$$rocksdb ROCKSDB_STATIC=1 cargo build --quiet --release $(addprefix -p ,$(PROGRAMS)) $(CARGO_OPTIONS) >&2
 
 # These two crates depend on every service, and take the longest. All other crates are shared with `make optimized`.
 trial: CARGO_OPTIONS = $(foreach crate,fleetline-node fleetline,$(foreach option,incremental=true codegen-units=256, \
