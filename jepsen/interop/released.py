@@ -201,6 +201,7 @@ class Run:
         installation.share(TARGET, self.tree / "target", pins)
         is_installed = set_up(self.interop)
         installation.use_todays_workers(TARGET, self.tree / "target")
+        installation.share_durations(TARGET, self.tree / "target")
         return is_installed
 
     def _command(self, selection: list[str]) -> list[str]:

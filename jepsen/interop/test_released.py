@@ -1,6 +1,7 @@
 """Tests of `released.py`: how it applies the list of differences, and how it shares today's installation."""
 
 import argparse
+import json
 import shutil
 import tempfile
 import unittest
@@ -125,6 +126,12 @@ class Sharing(unittest.TestCase):
         self.assertEqual(self.read("old/interop/node/.pins"), "d@1")
         self.assertEqual(self.read("old/interop/java/.made_of"), "tomorrow")
         self.assertFalse((self.folder / "old/interop/venv").exists())
+
+    def test_todays_durations_fill_the_gaps_in_a_releases_durations(self) -> None:
+        self.write("today/interop/seconds.json", '{"long": 600, "short": 1}')
+        self.write("old/interop/seconds.json", '{"short": 2}')
+        installation.share_durations(self.folder / "today", self.folder / "old")
+        self.assertEqual(json.loads(self.read("old/interop/seconds.json")), {"long": 600, "short": 2})
 
 
 if __name__ == "__main__":

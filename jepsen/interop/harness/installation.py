@@ -7,6 +7,7 @@ Invariant: nothing writes through a link. `setup.sh` would extend a folder of Py
 a folder is shared only if it has all pins of the release.
 """
 
+import json
 import os
 import re
 import shutil
@@ -60,6 +61,15 @@ def use_todays_workers(today: Path, release: Path) -> None:
     shutil.rmtree(release / "workers", ignore_errors=True)
     release.mkdir(exist_ok=True)
     (release / "workers").symlink_to((today / "workers").resolve())
+
+
+def share_durations(today: Path, release: Path) -> None:
+    """A runner starts its longest cases first. Cases that a release hasn't run yet get today's durations."""
+    files = [folder / "interop/seconds.json" for folder in (today, release)]
+    durations: dict[str, float] = {}
+    for file in filter(Path.exists, files):
+        durations |= json.loads(file.read_text(encoding="utf-8"))
+    files[-1].write_text(json.dumps(durations), encoding="utf-8")
 
 
 def _is_shared(source: Path) -> bool:

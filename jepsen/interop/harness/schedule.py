@@ -44,6 +44,11 @@ SECONDS_BY_END = {
     "hub_export": 20.0,
     "openapi": 20.0,
     "bad_link": 600.0,
+    "quic.campaign": 600.0,
+    "kafka.spark": 300.0,
+    "kafka.streams": 300.0,
+    "many_updates": 300.0,
+    "mail_burst": 200.0,
 }
 SECONDS = {"single": 2.0, "balanced": 2.0, "stored-s3": 5.0, "stored-azure": 5.0, "tiers/wasm": 20.0, "tiers": 6.0}
 SECONDS_OTHERS = 12.0
