@@ -5,7 +5,6 @@ import java.nio.file.Path;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 
 /** Answers the node's requests: loads the functions that the node has found in function.json files, and calls them. */
@@ -17,13 +16,11 @@ final class App {
       Rpc.StatusResult.newBuilder().setStatus(Rpc.StatusResult.Status.Success).build();
 
   private final Link link;
-  private final CompletableFuture<Void> trust;
   private final Map<String, AppJar> jars = new HashMap<>();
   private final Map<String, FunctionMethod> functions = new ConcurrentHashMap<>();
 
-  App(Link link, CompletableFuture<Void> trust) {
+  App(Link link) {
     this.link = link;
-    this.trust = trust;
   }
 
   void receive(Rpc.StreamingMessage request) {
@@ -53,7 +50,6 @@ final class App {
   private synchronized Rpc.FunctionLoadResponse load(Rpc.FunctionLoadRequest request) {
     var response = Rpc.FunctionLoadResponse.newBuilder().setFunctionId(request.getFunctionId());
     try {
-      trust.join();
       String file = request.getMetadata().getScriptFile();
       if (!jars.containsKey(file)) {
         jars.put(file, new AppJar(Path.of(file)));

@@ -9,7 +9,6 @@ import java.net.URI;
 import java.nio.charset.StandardCharsets;
 import java.util.HashMap;
 import java.util.Map;
-import java.util.concurrent.CompletableFuture;
 
 /**
  * Entry point of the Java worker, which runs the output of the Azure Functions Maven plugin.
@@ -28,10 +27,11 @@ public final class Main {
     BufferedReader node = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.US_ASCII));
     System.setIn(InputStream.nullInputStream());
     String secret = node.readLine();
-    CompletableFuture<Void> trust = CompletableFuture.runAsync(TrustStore::addHub);
+    // The gRPC channel creates the default SSLContext, which reads the trust store only once.
+    TrustStore.addHub();
     Link link = new Link(
         URI.create(flags.get("--functions-uri")), Integer.parseInt(flags.get("--functions-grpc-max-message-length")));
-    link.open(flags.get("--functions-worker-id"), secret, new App(link, trust)::receive);
+    link.open(flags.get("--functions-worker-id"), secret, new App(link)::receive);
     try {
       node.transferTo(Writer.nullWriter());
       // Java has no call that signals a process group.

@@ -20,7 +20,7 @@ final class TrustStore {
 
   private TrustStore() {}
 
-  /** Must finish before the app's code runs. An app that names a trust store in JAVA_OPTS keeps it. */
+  /** Must run before anything uses TLS. An app that names a trust store in JAVA_OPTS keeps it. */
   static void addHub() {
     String hub = System.getenv("FLEETLINE_HUB_CA_FILE");
     if (hub == null || System.getProperty(PROPERTY) != null) {
