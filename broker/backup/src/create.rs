@@ -1,8 +1,8 @@
 //! Creates a backup: reads each group from a node, and writes it into the store.
 //!
-//! Followers are asked first, to keep the load off the leaders. If a node fails, the transfer starts over from the next
-//! node. If no node answers, all are retried for a while, because they may have just started or the group may be moving.
-//! Several groups are transferred concurrently.
+//! Each replica is asked in turn, but only the leader supplies the group. If a node fails, the transfer starts over from the
+//! next node. If no node answers, all are retried for a while, because they may have just started or the group may be
+//! moving. Several groups are transferred concurrently.
 //!
 //! A backup reuses the pieces of the previous backup. They are checked first, and a group with a missing or damaged piece is
 //! copied in full. They are listed once more just before the manifest is written.
