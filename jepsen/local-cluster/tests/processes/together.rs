@@ -5,6 +5,8 @@ use std::time::Duration;
 use fleetline_local_cluster::{ClusterOptions, LocalCluster, NodeProcess, http_get};
 use serde_json::Value;
 
+use crate::trust::rotate_ca;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 fn wait_for_log(node: &mut NodeProcess, text: &str, count: usize) {
@@ -12,26 +14,6 @@ fn wait_for_log(node: &mut NodeProcess, text: &str, count: usize) {
         node.check_alive().unwrap();
         std::thread::sleep(POLL_INTERVAL);
     }
-}
-
-/// Takes all three steps. From then on, commands use the `client` folder of the node at `place`.
-fn replace_authority(cluster: &mut LocalCluster, place: usize) {
-    let written = cluster.node(place).folder().join("client");
-    std::fs::remove_dir_all(cluster.context()).unwrap();
-    std::os::unix::fs::symlink(&written, cluster.context()).unwrap();
-    let key = || std::fs::read_to_string(written.join("client.key")).unwrap();
-    let trusted = || std::fs::read_to_string(written.join("authority.pem")).unwrap().matches("BEGIN").count();
-    let former_key = key();
-    for (step, next) in [("begin", "cluster ca use"), ("use", "cluster ca finish")] {
-        cluster.fleetline(&["cluster", "authority", step]).unwrap();
-        while trusted() < 2 || (step == "use" && key() == former_key) {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        while !cluster.fleetline(&["cluster", "authority"]).unwrap().contains(next) {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-    cluster.fleetline(&["cluster", "authority", "finish"]).unwrap();
 }
 
 /// Three empty nodes become one cluster, whichever starts first. One that comes back without its disk, with the same
@@ -49,7 +31,7 @@ fn nodes_that_start_the_same_way() {
 
     // The first seed, which would begin a cluster if the others were as empty.
     let place = cluster.place_of(1).unwrap();
-    replace_authority(&mut cluster, (place + 1) % 3);
+    rotate_ca(&mut cluster, (place + 1) % 3);
     let key = cluster.fleetline(&["cluster", "key"]).unwrap();
     let key_file = cluster.root().join("cluster.key");
     let first = cluster.node(place);

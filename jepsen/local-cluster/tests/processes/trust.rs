@@ -1,8 +1,11 @@
 //! Access is revoked while a cluster runs: a node in the wrong hands, certificates, the cluster's CA.
 
 use std::path::Path;
+use std::time::Duration;
 
 use fleetline_local_cluster::{ClusterOptions, LocalCluster};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the tool with the certificates of a folder.
 fn with(cluster: &LocalCluster, context: &Path, words: &[&str]) -> Result<String, String> {
@@ -15,6 +18,31 @@ fn copy_client(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for name in ["endpoints", "authority.pem", "client.pem", "client.key"] {
         std::fs::copy(from.join(name), to.join(name)).unwrap();
+    }
+}
+
+/// Takes all three steps of a CA rotation. From then on, commands use the `client` folder of the node at `place`.
+///
+/// `finish` waits for that folder's new certificate. With the old certificate, the step would close its own connection.
+pub fn rotate_ca(cluster: &mut LocalCluster, place: usize) {
+    let written = cluster.node(place).folder().join("client");
+    std::fs::remove_dir_all(cluster.context()).unwrap();
+    std::os::unix::fs::symlink(&written, cluster.context()).unwrap();
+    let key = || std::fs::read_to_string(written.join("client.key")).unwrap();
+    let trusted = || std::fs::read_to_string(written.join("authority.pem")).unwrap().matches("BEGIN").count();
+    let former_key = key();
+    for (step, next) in [("begin", "cluster ca use"), ("use", "cluster ca finish")] {
+        cluster.fleetline(&["cluster", "authority", step]).unwrap();
+        while trusted() < 2 || (step == "use" && key() == former_key) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        while !cluster.fleetline(&["cluster", "authority"]).unwrap().contains(next) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+    cluster.fleetline(&["cluster", "authority", "finish"]).unwrap();
+    while trusted() > 1 {
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -90,7 +118,7 @@ fn another_authority() {
             if rotation.contains(next) && certificates(&authority()) == trusted && is_renewed {
                 break;
             }
-            std::thread::sleep(std::time::Duration::from_millis(100));
+            std::thread::sleep(POLL_INTERVAL);
         }
         cluster.fleetline(&["stream", "produce", "--count", "10"]).unwrap();
         copy_client(&written, &cluster.context());

@@ -7,6 +7,7 @@ use std::time::Duration;
 use fleetline_local_cluster::{ClusterOptions, Device, LocalCluster, fleetline_binary, http_get};
 
 use crate::issue::{Issue, report};
+use crate::trust::rotate_ca;
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -161,20 +162,10 @@ fn an_emptied_node_joins_as_its_own_replacement() {
 #[test]
 fn a_member_ignores_its_tokens_from_before_ca_rotations() {
     let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
-    let trusted = cluster.node(0).folder().join("client/authority.pem");
     let mut tokens = Vec::new();
     for _ in 0..2 {
         tokens.push(run_at(&mut cluster, 0, &["cluster", "token"]).unwrap());
-        for step in ["begin", "use", "finish"] {
-            // Each step is refused until the node has completed the previous step.
-            while run_at(&mut cluster, 0, &["cluster", "ca", step]).is_err() {
-                cluster.node(0).check_alive().unwrap();
-                std::thread::sleep(Duration::from_millis(200));
-            }
-        }
-        while std::fs::read_to_string(&trusted).unwrap().matches("BEGIN CERTIFICATE").count() > 1 {
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        rotate_ca(&mut cluster, 0);
     }
     for token in tokens {
         cluster.node(0).stop().unwrap();
