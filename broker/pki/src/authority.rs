@@ -50,7 +50,7 @@ impl CertificateRequest {
     /// # Errors
     /// When the system's random source fails.
     pub fn generate() -> Result<CertificateRequest, AuthError> {
-        let key = KeyPair::generate().map_err(make)?;
+        let key = generate_key()?;
         let request = CertificateParams::default().serialize_request(&key).map_err(make)?;
         Ok(CertificateRequest { csr_pem: request.pem().map_err(make)?, key_pem: key.serialize_pem() })
     }
@@ -76,7 +76,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         set_validity(&mut params, now, LIFETIME_AUTHORITY);
         params.serial_number = Some(random_serial()?);
-        let key = KeyPair::generate().map_err(make)?;
+        let key = generate_key()?;
         let certificate_pem = params.self_signed(&key).map_err(make)?.pem();
         Ok(Authority { cluster: cluster.to_owned(), certificate_pem, issuer: Issuer::new(params, key) })
     }
@@ -158,7 +158,7 @@ impl Authority {
     /// # Errors
     /// When a name can't be put into a certificate, or the random source fails.
     pub fn issue(&self, role: &Role, hosts: &[String]) -> Result<TlsBundle, AuthError> {
-        let key = KeyPair::generate().map_err(make)?;
+        let key = generate_key()?;
         let certificate_pem = self.sign(&key, role, hosts, SystemTime::now(), &Limits::none())?;
         Ok(TlsBundle {
             authority_pem: self.certificate_pem.clone(),
@@ -285,6 +285,11 @@ pub(crate) fn authority_cluster(der: &CertificateDer<'_>) -> Result<String, Auth
         }
         _ => Err(AuthError::NotAnAuthority),
     }
+}
+
+/// The curve is explicit: small devices often support only P-256, and the default of `rcgen` is P-384.
+fn generate_key() -> Result<KeyPair, AuthError> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(make)
 }
 
 pub(crate) fn key_of_pem(pem: &str) -> Result<KeyPair, AuthError> {

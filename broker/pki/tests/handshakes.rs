@@ -333,3 +333,17 @@ fn a_second_key() {
         assert_eq!((shown(version, "ECDSA"), shown(version, "RSA")), (Some(false), Some(true)));
     }
 }
+
+/// Small devices often support only this curve, and the default of `rcgen` is another curve.
+#[test]
+fn generated_keys_are_p256() {
+    let authority = authority("plant");
+    let keys = [
+        authority.key_pem(),
+        issue(&authority, NODE).key_pem,
+        CertificateRequest::generate().unwrap().key_pem,
+    ];
+    for key in keys {
+        assert_eq!(rcgen::KeyPair::from_pem(&key).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}

@@ -156,12 +156,17 @@ pub(crate) fn serial_of(text: &str) -> Option<String> {
     Some(HEXLOWER.encode(found.raw_serial()))
 }
 
+/// The curve is explicit: small devices often support only P-256, and the default of `rcgen` is P-384.
+pub(crate) fn generate_key() -> Result<rcgen::KeyPair, rcgen::Error> {
+    rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 async fn create(context: &ContextArgs, admin: &Admin, args: CreateClientArgs) -> Result<(), CliError> {
     let folder = args.folder.unwrap_or_else(|| PathBuf::from(&args.name));
     if folder.join("client.key").exists() {
         return Err(CliError::Usage(format!("{} is already a client's context directory", folder.display())));
     }
-    let key = rcgen::KeyPair::generate().map_err(|error| failed("key", &error))?;
+    let key = generate_key().map_err(|error| failed("key", &error))?;
     let request =
         rcgen::CertificateParams::default().serialize_request(&key).and_then(|request| request.pem());
     let request = CertifyRequest {

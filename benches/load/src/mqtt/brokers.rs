@@ -83,12 +83,12 @@ impl Certificate {
     /// # Errors
     /// When files can't be written.
     pub fn make(dir: &Path) -> Outcome<Certificate> {
-        let made = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
-        let pem = made.cert.pem();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let pem = rcgen::CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?.pem();
         let file = dir.join("cert.pem");
         let key_file = dir.join("key.pem");
         std::fs::write(&file, &pem)?;
-        std::fs::write(&key_file, made.signing_key.serialize_pem())?;
+        std::fs::write(&key_file, key.serialize_pem())?;
         Ok(Certificate { pem, file, key_file })
     }
 }

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 
 use crate::CliError;
+use crate::client_certificates::generate_key;
 use crate::hub_settings::{Stored, read, settled, write};
 use crate::rest::{Call, Rest};
 use crate::user_files::read_file;
@@ -77,7 +78,7 @@ fn choose_ca(args: &IssuerArgs, authority: &Value, issuer: &Value) -> Result<(St
                 "the key is not an unencrypted PKCS #8 key\nhint: convert it with `openssl pkey`".to_owned(),
             )
         })?,
-        None => KeyPair::generate().map_err(failed)?,
+        None => generate_key().map_err(failed)?,
     };
     let certificate = match (&args.certificate, stored_certificate) {
         (Some(path), _) => read_file(path)?,
@@ -126,7 +127,7 @@ async fn prove_possession(
     settled(rest, &AUTHORITIES, version + 1).await;
     let issuer = Issuer::from_ca_cert_pem(certificate, key).map_err(failed)?;
     let params = named(answer["code"].as_str().unwrap_or_default());
-    let proof = params.signed_by(&KeyPair::generate().map_err(failed)?, &issuer).map_err(failed)?;
+    let proof = params.signed_by(&generate_key().map_err(failed)?, &issuer).map_err(failed)?;
     rest.call(call("verify").bytes(proof.pem().into())).await?;
     settled(rest, &AUTHORITIES, version + 2).await;
     Ok(())
@@ -149,6 +150,12 @@ mod tests {
 
     fn args() -> IssuerArgs {
         IssuerArgs { name: "plant".to_owned(), valid_days: None, certificate: None, key: None }
+    }
+
+    #[test]
+    fn a_generated_ca_has_a_p256_key() {
+        let (_, key) = choose_ca(&args(), &Value::Null, &Value::Null).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
     }
 
     #[test]
