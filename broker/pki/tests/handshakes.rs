@@ -24,12 +24,12 @@ fn issue(authority: &Authority, role: Role) -> TlsBundle {
     authority.issue(&role, &["hub.example".into(), "10.1.2.3".into()]).unwrap()
 }
 
-/// Runs a handshake and gives the client's certificate as the server saw it.
-fn shake(
+/// Runs a handshake, and returns the server's side.
+fn connect(
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
     name: &str,
-) -> Result<Option<Identity>, Error> {
+) -> Result<ServerConnection, Error> {
     let mut client = ClientConnection::new(client, ServerName::try_from(name.to_owned()).unwrap())?;
     let mut server = ServerConnection::new(server)?;
     // A handshake is three flights; a few rounds more carry what follows it.
@@ -55,6 +55,16 @@ fn shake(
     }
     assert!(!client.is_handshaking() && !server.is_handshaking());
     assert_eq!(server.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
+    Ok(server)
+}
+
+/// Runs a handshake and gives the client's certificate as the server saw it.
+fn shake(
+    client: Arc<ClientConfig>,
+    server: Arc<ServerConfig>,
+    name: &str,
+) -> Result<Option<Identity>, Error> {
+    let server = connect(client, server, name)?;
     Ok(server.peer_certificates().map(|chain| identity_of(&chain[0]).unwrap()))
 }
 
@@ -345,5 +355,35 @@ fn generated_keys_are_p256() {
     ];
     for key in keys {
         assert_eq!(rcgen::KeyPair::from_pem(&key).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}
+
+/// rustls chooses the group, and the security reference states its choice.
+#[test]
+fn the_key_exchange_prefers_p384() {
+    use rustls::HandshakeKind::{Full, FullWithHelloRetryRequest};
+    use rustls::NamedGroup::{X25519, secp256r1, secp384r1};
+
+    let node = issue(&authority("plant"), NODE);
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(node.authority_pem.as_bytes()).unwrap()).unwrap();
+    for (offered, chosen, kind) in [
+        (&[secp256r1][..], secp256r1, Full),
+        (&[X25519, secp256r1], X25519, Full),
+        (&[secp384r1, X25519], secp384r1, Full),
+        (&[X25519, secp384r1], secp384r1, FullWithHelloRetryRequest),
+    ] {
+        let mut provider = fleetline_crypto::provider();
+        let group = |name| *provider.kx_groups.iter().find(|group| group.name() == name).unwrap();
+        provider.kx_groups = offered.iter().copied().map(group).collect();
+        let client = ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots.clone())
+            .with_no_client_auth();
+        let server = node.front_server(&[], ClientAuth::Optional).unwrap();
+        let server = connect(Arc::new(client), server, "hub.example").unwrap();
+        let found = (server.negotiated_key_exchange_group().unwrap().name(), server.handshake_kind());
+        assert_eq!(found, (chosen, Some(kind)), "{offered:?}");
     }
 }
