@@ -453,6 +453,17 @@ impl Rig {
         self.world.until(|| self.services[0].list()["apps"].as_array().unwrap().iter().any(is_it)).await;
     }
 
+    /// The status of an app, once the service at this index hosts the app. An earlier status lists no functions.
+    pub async fn hosted_status(&self, index: usize, app: &str) -> Json {
+        loop {
+            let status = self.services[index].status(app).await.unwrap();
+            if !status["hostedVersion"].is_null() {
+                return status;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// The process of a node dies.
     pub fn kill(&mut self, node: u64) {
         self.world.kill(node);

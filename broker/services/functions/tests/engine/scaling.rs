@@ -81,7 +81,7 @@ async fn a_worker_that_does_not_start() {
     rig.world.send("d", "1");
     let mut last = serde_json::Value::Null;
     while last["nodes"][0]["worker"].as_str().is_none_or(|text| !text.contains("no python here")) {
-        last = rig.services[0].status("app").await.unwrap();
+        last = rig.hosted_status(0, "app").await;
         tokio::task::yield_now().await;
     }
     assert_eq!(last["functions"][0]["lag"], 1);

@@ -90,8 +90,8 @@ async fn no_node_counts_processed_records_as_lag() {
     for body in ["nothing", "nothing", "hang"] {
         invoke(&rig, &device, body).await;
     }
-    for service in &rig.services {
-        assert_eq!(service.status("app").await.unwrap()["functions"][0]["lag"], 1);
+    for index in 0..rig.services.len() {
+        assert_eq!(rig.hosted_status(index, "app").await["functions"][0]["lag"], 1);
     }
 }
 
