@@ -460,7 +460,7 @@ impl MemFile {
 
 impl DiskFile for MemFile {
     fn write_at(&self, offset: u64, parts: &[IoSlice<'_>]) -> io::Result<()> {
-        let bytes = Bytes::from(parts.iter().flat_map(|part| part.iter().copied()).collect::<Vec<u8>>());
+        let bytes = Bytes::from(parts.iter().map(|part| &**part).collect::<Vec<_>>().concat());
         let len = bytes.len() as u64;
         let mut state = self.disk.state.lock();
         self.writable(&state)?;

@@ -379,11 +379,13 @@ fn overlay(bytes: &mut Vec<u8>, offset: u64, written: &[u8]) {
         return;
     }
     let start = offset as usize;
-    let end = offset as usize + written.len();
-    if bytes.len() < end {
-        bytes.resize(end, 0);
+    if bytes.len() < start {
+        bytes.resize(start, 0);
     }
-    bytes[start..end].copy_from_slice(written);
+    // In a development build, `resize` writes one byte at a time. So it fills only a gap.
+    let (replaced, appended) = written.split_at(written.len().min(bytes.len() - start));
+    bytes[start..start + replaced.len()].copy_from_slice(replaced);
+    bytes.extend_from_slice(appended);
 }
 
 fn rename_in(names: &mut BTreeMap<String, FileId>, change: &[(String, Option<FileId>)]) {
