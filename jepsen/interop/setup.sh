@@ -105,7 +105,9 @@ python_packages() {
   if [ "$1" = venv ]; then options=(); fi
   [ -e "$folder/bin/python" ] || python3 -m venv "${options[@]}" "$folder"
   read -ra pins <<<"$2"
-  "$home/venv/bin/pip" --python "$folder/bin/python" install --quiet --disable-pip-version-check "${@:3}" "${pins[@]}" >&2
+  # A package without a wheel for this Python is compiled, and the cases don't need the optimizer.
+  CFLAGS=-O0 CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off \
+    "$home/venv/bin/pip" --python "$folder/bin/python" install --quiet --disable-pip-version-check "${@:3}" "${pins[@]}" >&2
   echo "$2" >"$folder/.pins"
 }
 
@@ -276,7 +278,8 @@ finish_jobs() {
 system_packages() {
   local needs=(node:nodejs npm:npm openssl:openssl curl:curl ps:procps)
   if [ "$tier" != test ]; then
-    needs+=(mosquitto_pub:mosquitto-clients mosquitto:mosquitto kcat:kcat chromium:chromium swtpm:swtpm
+    needs+=(mosquitto_pub:mosquitto-clients mosquitto:mosquitto kcat:kcat
+      chromium-headless-shell:chromium-headless-shell swtpm:swtpm
       '/usr/lib/postgresql/*/bin/initdb:postgresql' javac:default-jdk-headless mvn:maven go:golang
       /usr/include/openssl/ssl.h:libssl-dev cmake:cmake)
   fi

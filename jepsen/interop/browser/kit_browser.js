@@ -1,4 +1,4 @@
-// Chromium (Debian's package), driven by `playwright-core`. Used by the files in this folder.
+// Chromium's headless shell (Debian's package), driven by `playwright-core`. Used by the files in this folder.
 'use strict';
 
 const fs = require('node:fs');
@@ -26,7 +26,7 @@ const PICTURES = process.env.INTEROP_SCREENSHOTS;
 async function withBrowser(work) {
   const browser = await chromium.launch({
     timeout: WAIT_MS,
-    executablePath: process.env.CHROMIUM || '/usr/bin/chromium',
+    executablePath: process.env.CHROMIUM || '/usr/bin/chromium-headless-shell',
     args: ARGUMENTS,
   });
   try {

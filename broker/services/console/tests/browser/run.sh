@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the browser test: ./run.sh [FOLDER FOR SCREENSHOTS]
 #
-# Installs what it needs, at fixed versions, into target/console-browser, and Debian's chromium by apt when
+# Installs what it needs, at fixed versions, into target/console-browser, and Debian's headless Chromium by apt when
 # there is none. Does nothing of that when it is there already.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -10,7 +10,7 @@ home=$root/target/console-browser
 pins="playwright-core@1.66.1 ws@8.23.4"
 
 needs=(node:nodejs npm:npm)
-if [ -z "${CHROMIUM:-}" ]; then needs+=(chromium:chromium); fi
+if [ -z "${CHROMIUM:-}" ]; then needs+=(chromium-headless-shell:chromium-headless-shell); fi
 "$root/.ci/setup.sh" "${needs[@]}"
 mkdir -p "$home"
 home=$(cd "$home" && pwd)
