@@ -29,7 +29,7 @@ BROWSER_WEIGHT = 3
 # What a case takes, more or less, until a run has shown it: it only decides what comes first. By the ends of names, for
 # those that wait for time to pass, and by the kinds of hubs. A component in JavaScript takes long to compile.
 SECONDS_BY_END = {
-    "access.auditor": 120.0,
+    "auditor.long_log": 120.0,
     "keep_alive": 14.0,
     "expiry": 7.0,
     "token_renewal": 11.0,

@@ -94,10 +94,7 @@ RELEASE = {
     "the MQTT broker on a cluster": Feature(
         ("cluster.topics.*", "dotnet.cluster.mqtt.*"),
         kept="cluster.topics.paho.failover",
-        unless=(
-            *_each("cluster.topics.paho.{}", "failover", "shared", "narrowed"),
-            "cluster.topics.differential.clients",
-        ),
+        unless=_each("cluster.topics.paho.{}", "failover", "shared", "narrowed"),
     ),
     "Event Hubs": Feature(
         ("events.rust.*", "cluster.events.python.failover", "cluster.events.*.leader_dies", "dotnet.cluster.events.*"),
@@ -118,6 +115,7 @@ RELEASE = {
     ),
     "large uploads": Feature(("stored.*.large_blob_upload", "stored.minio.long_name"), kept="stored.*.blocks"),
     # Cases that are slow, or that need a large installation.
+    "the audit log": Feature(("service.access.auditor.long_log",), kept="service.access.auditor"),
     "MQTT applications": Feature(("*.home_assistant*", "*.node_red*"), kept="topics.paho.zigbee2mqtt"),
     "Kafka": Feature(("kafka.connect", "kafka.route_to_apache_kafka"), kept="kafka.java.*"),
     "compacted topics": Feature(("kafka.compaction.many_updates",), kept="kafka.java.*"),

@@ -19,7 +19,6 @@ from kit_access import KEY, policy_token, setting, sign_in, with_keys
 from kit_oidc import AUDIENCE, CLIENT, Provider
 from kit_openapi import send
 
-ROUTINE_UPDATES = 50_000
 # Concurrent updates share the node's writes to disk.
 CONNECTIONS = 25
 JSON = {"Content-Type": "application/json"}
@@ -62,7 +61,7 @@ def update_routinely(count: int) -> None:
         list(pool.map(update, range(CONNECTIONS)))
 
 
-def contractor_comes_and_goes() -> list[str]:
+def contractor_comes_and_goes(routine_updates: int) -> list[str]:
     """Grants, uses, rotates and revokes access, with routine updates after each step. Returns the contractor's keys."""
     keys = []
 
@@ -72,7 +71,7 @@ def contractor_comes_and_goes() -> list[str]:
             keys.append(policy["primaryKey"])
         for device in ("north-1", "south-1"):
             call(policy_token("contractor", keys[-1]), "PATCH", f"/twins/{device}", TAGS)
-        update_routinely(ROUTINE_UPDATES // 4)
+        update_routinely(routine_updates // 4)
 
     step("settings", "set", "policies", "contractor.rights=serviceConnect", "contractor.devices=north-*")
     step("settings", "set", "policies", "contractor.devices=south-*")
@@ -135,13 +134,12 @@ STORY = [
 ]
 
 
-@case("service.access.auditor", "lone/auditor")
-def auditor_reconstructs_a_grant() -> None:
+def auditor_reconstructs_a_grant(routine_updates: int) -> None:
     """The auditor's policy alone proves who had which access, and what they did with it."""
     for device in [*DEVICES, *(f"meter-{number}" for number in range(CONNECTIONS))]:
         expect("PUT", f"/devices/{device}", body={"deviceId": device})
     with setting("policies", {"auditor": with_keys({"rights": [], "actions": ["audit/read"]})}):
-        keys, token = contractor_comes_and_goes(), policy_token("auditor")
+        keys, token = contractor_comes_and_goes(routine_updates), policy_token("auditor")
         for path in ("/hub/settings/policies", "/hub/export", "/devices/north-1", "/twins/north-1"):
             equal(call(token, "GET", path)[0], 401, f"the auditor reads {path}")
 
@@ -151,7 +149,7 @@ def auditor_reconstructs_a_grant() -> None:
         equal(story(everything), STORY, "the story in the whole log")
         of_twins = [entry for entry in everything if "twin" in entry["action"]]
         routine = [entry["request"] for entry in of_twins if entry["object"].startswith("meter-")]
-        equal((len(routine), len(set(routine))), (ROUTINE_UPDATES, ROUTINE_UPDATES), "each routine update, once")
+        equal((len(routine), len(set(routine))), (routine_updates, routine_updates), "each routine update, once")
         shown = json.dumps([everything, read(token, "/hub/permissions/all")])
         equal([key for key in [KEY, *keys] if key in shown], [], "keys that the auditor sees")
 
@@ -170,6 +168,18 @@ def auditor_reconstructs_a_grant() -> None:
         equal(printed("--all"), STORY, "the story in the CLI's whole log")
         remaining = auditor_runs("hub", "permissions", "--all")
         equal(["policy auditor" in remaining, "contractor" in remaining], [True, False], "the remaining policies")
+
+
+@case("service.access.auditor", "lone/auditor")
+def auditor_reads_a_short_log() -> None:
+    """The log is longer than one page."""
+    auditor_reconstructs_a_grant(1_200)
+
+
+@case("service.access.auditor.long_log", "lone/auditor-long-log")
+def auditor_reads_a_long_log() -> None:
+    """The few entries about the contractor are spread over many pages."""
+    auditor_reconstructs_a_grant(50_000)
 
 
 POLICIES = {

@@ -1,7 +1,8 @@
-// The console in a real browser (Debian's chromium), against the mock server. Started by run.sh.
+// The console in a real browser (Debian's headless Chromium), against the mock server. Started by run.sh.
 //
 // Fails on the first thing that isn't so, on any script error, and on anything that the page's policy refuses.
 // ONLY selects tests by a part of their name, and VIEWS selects the pages of the test of every view.
+// QUICK=1 runs the tests of this file, and only the first test of each `*-tests.mjs`.
 
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
@@ -20,7 +21,7 @@ if (shots) mkdirSync(shots, { recursive: true });
 const HANG_MS = 120_000;
 const browser = await chromium.launch({
   timeout: HANG_MS,
-  executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
+  executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium-headless-shell",
   args: ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"],
 });
 const DESKTOP = { width: 1440, height: 900 }, PHONE = { width: 390, height: 844 };
@@ -459,7 +460,9 @@ test("every view in both themes and on a phone: readable, named, within the scre
   }
 });
 
-for (const [name, hash, steps, statuses = ["412"]] of [...ACCESS_TESTS, ...ADMIN_TESTS, ...DATA_TESTS, ...HEALTH_TESTS, ...WORKFLOW_TESTS]) {
+const chosen = (list) => (process.env.QUICK === "1" ? list.slice(0, 1) : list);
+
+for (const [name, hash, steps, statuses = ["412"]] of [ACCESS_TESTS, ADMIN_TESTS, DATA_TESTS, HEALTH_TESTS, WORKFLOW_TESTS].flatMap(chosen)) {
   test(name, async (server) => {
     const page = await open(server, { allow: (text) => statuses.some((status) => text.includes(status)) });
     await isLive(page);
@@ -469,7 +472,7 @@ for (const [name, hash, steps, statuses = ["412"]] of [...ACCESS_TESTS, ...ADMIN
   });
 }
 
-for (const [name, steps] of READING_TESTS) {
+for (const [name, steps] of chosen(READING_TESTS)) {
   for (const [kind, viewport] of [["desktop", DESKTOP], ["phone", PHONE]]) {
     test(`${name} (${kind})`, async (server) => {
       const page = await open(server, { viewport, allow: (text) => /status of 40[03]/.test(text) });
