@@ -5,7 +5,7 @@
 name: fleetline-cluster
 
 x-node: &node
-  image: &image ${FLEETLINE_IMAGE:-fleetline:${FLEETLINE_VERSION:-0.5.0}}
+  image: &image ${FLEETLINE_IMAGE:-fleetline:0.6.0}
   depends_on:
     key: { condition: service_completed_successfully }
   networks:

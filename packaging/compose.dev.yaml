@@ -4,7 +4,7 @@
 name: fleetline-dev
 services:
   hub:
-    image: ${FLEETLINE_IMAGE:-fleetline:${FLEETLINE_VERSION:-0.5.0}}
+    image: ${FLEETLINE_IMAGE:-fleetline:0.6.0}
     command: ["dev"]
     environment:
       FLEETLINE_HOST_NAMES: hub # The name that other containers use.

@@ -6,7 +6,7 @@
 # Compose names the volumes after this file's directory. A top-level `name` would detach an existing hub from its data.
 services:
   hub:
-    image: ${FLEETLINE_IMAGE:-fleetline:${FLEETLINE_VERSION:-0.5.0}}
+    image: ${FLEETLINE_IMAGE:-fleetline:0.6.0}
     environment:
       # The name by which devices reach this machine, and the hub's in connection strings.
       FLEETLINE_ADVERTISE: ${FLEETLINE_ADVERTISE:-localhost}

@@ -129,7 +129,6 @@ def settings(shell: Shell) -> None:
             shell.run("echo FLEETLINE_IMAGE=chosen > packaging/.env")
             assert set(shell.run(f"{compose} config --images").split()) == {"chosen"}, compose
             shell.run(": > packaging/.env")
-            assert set(shell.run(f"FLEETLINE_VERSION=7 {compose} config --images").split()) == {"fleetline:7"}, compose
 
 
 def cluster(shell: Shell) -> None:

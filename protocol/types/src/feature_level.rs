@@ -10,8 +10,11 @@
 //! `fleetline-partition`).
 
 /// The highest feature level that this release knows. Level 1 is that of release 0.1.0, level 2 that of 0.2.0,
-/// level 3 that of 0.3.0, level 4 that of 0.4.0, and level 5 that of 0.5.0. A released level gains no feature.
-pub const FEATURE_LEVEL: u32 = 5;
+/// and so on. A released level gains no feature.
+pub const FEATURE_LEVEL: u32 = 6;
+
+/// The lowest feature level at which a hub serves clients. A hub with older data raises its level before it starts its services.
+pub const LEVEL_MIN: u32 = 5;
 
 /// A stored form, a message between nodes or a rule of apply that earlier releases don't know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -23,7 +23,7 @@ pub mod utc;
 pub mod zoo;
 
 pub use backoff::Backoff;
-pub use feature_level::{FEATURE_LEVEL, Feature};
+pub use feature_level::{FEATURE_LEVEL, Feature, LEVEL_MIN};
 pub use gaps::Gaps;
 pub use ids::{
     GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, PartitionKind, ProducerId, Term,
