@@ -40,8 +40,12 @@ async fn main() {
     let in_flight = arguments.next().unwrap_or(16) as usize;
     let authority = common::Authority::new();
     let answerer = Arc::new(Answerer::default());
-    let server =
-        fleetline_raft_transport::tcp::TcpTransport::start(authority.options(1), answerer.clone()).unwrap();
+    let server = fleetline_raft_transport::tcp::TcpTransport::start(
+        authority.options(1),
+        answerer.clone(),
+        common::history(1),
+    )
+    .unwrap();
     let (client, _) = authority.start(2, |_| {});
     client.set_peer(NodeId(1), PeerAddress { address: server.local_addr().to_string() });
 

@@ -183,13 +183,13 @@ pub trait PeerTransport: Send + Sync + Debug + 'static {
         self.is_up(node)
     }
 
-    /// Whether this node is connected to `node`, and the address that `node` advertises leads to it. True if it advertises
-    /// none.
+    /// Whether this node is connected to `node`, and the address that `node` advertises leads to it. True if that address is
+    /// unknown.
     async fn reaches_advertised_address(&self, _node: NodeId) -> bool {
         true
     }
 
-    /// Sets another address to try for a peer that has announced none. A wrong address is harmless.
+    /// Sets another address to try for a peer whose announcement this node doesn't know. A wrong address is harmless.
     fn suggest_address(&self, _node: NodeId, _address: SocketAddr) {}
 
     /// The address at which each peer was last reached. Empty for a transport without IP addresses.

@@ -77,7 +77,7 @@ pub enum RefusedReason {
     Cluster = 3,
     /// The node in the hello differs from the node in the certificate, or from the node that was dialed.
     Node = 4,
-    /// No common message version.
+    /// The peer runs a release that is too old, or has no common message version.
     Version = 5,
     /// The node is known with another disk.
     DiskIncarnation = 6,
@@ -93,7 +93,7 @@ pub enum RefusedReason {
     OldCopy = 11,
     /// The cluster was recovered without the node, after it had lost a majority.
     GivenUp = 12,
-    /// The cluster has removed the node, and nothing here counts on it any more. Release 0.1.0 can't read this one.
+    /// The cluster has removed the node, and nothing here counts on it any more.
     Removed = 13,
 }
 

@@ -73,11 +73,6 @@ impl MemNetwork {
         self.with(|world| world.kill(node));
     }
 
-    /// A killed node is back, as a new process.
-    pub fn revive(&self, node: NodeId, handler: Arc<dyn PeerHandler>) -> Arc<MemTransport> {
-        self.endpoint(node, handler)
-    }
-
     /// Faults of messages that `from` sends to `to`, requests and answers alike.
     pub fn set_faults(&self, from: NodeId, to: NodeId, faults: LinkFaults) {
         self.with(|world| world.set_faults(from, to, faults));

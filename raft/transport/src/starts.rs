@@ -18,8 +18,7 @@
 //! Invariants:
 //! 1. The caller stores a changed history durably before it sends the result, or uses the connection.
 //! 2. Starts that a peer was never told of change nothing in how that peer's sightings are checked.
-//! 3. The number of a start exceeds that of every earlier start that a peer was told of. Releases 0.2.0 and 0.3.0
-//!    compare only these numbers.
+//! 3. The number of a start exceeds that of every earlier start that a peer was told of.
 //!
 //! Not here: I/O, clocks and randomness, and whether two processes run at once (`tcp/presence`). A copy that was made
 //! after the last start that any reachable peer knows of can't be told from the original.
@@ -40,7 +39,7 @@ const GENERATION: u64 = 1 << 32;
 const OFFERED_MAX: usize = 8;
 /// The most peers whose knowledge of this directory is tracked, and the most sightings that are passed on.
 const PEERS_MAX: usize = 256;
-/// The planted bug, which is the rule of releases 0.2.0 and 0.3.0.
+/// The planted bug: starts are compared only by their numbers.
 fn only_counts() -> bool {
     mutant("a copy is judged by its number of starts")
 }
@@ -214,33 +213,6 @@ impl StartHistory {
             self.note_report(*node, Sighting { witness, ..sighting.clone() });
         }
         true
-    }
-
-    /// Records that the current start is named to a peer of an earlier release, which doesn't say what it remembers.
-    ///
-    /// # Errors
-    /// If the directory is known to be a copy.
-    pub fn announce(&mut self, peer: NodeId) -> Result<(), Outdated> {
-        self.check_current()?;
-        self.announced.insert(peer.0, AnnouncedStarts { known: self.current.clone(), offered: Vec::new() });
-        self.limit_peers();
-        Ok(())
-    }
-
-    /// Remembers the start of a peer of an earlier release, which makes no claim. Only its number can be checked.
-    ///
-    /// # Errors
-    /// If the peer's directory is an old copy.
-    pub fn admit_by_number(&mut self, peer: NodeId, incarnation: &str) -> Result<(), Outdated> {
-        let start = Incarnation::parse(incarnation);
-        let is_behind = |known: &Sighting| start.is_behind(&Incarnation::parse(&known.incarnation));
-        if self.sightings_of(peer).iter().any(is_behind) {
-            return Err(Outdated);
-        }
-        if start.start.is_some() {
-            self.remember(peer, incarnation);
-        }
-        Ok(())
     }
 
     /// Records that a peer refuses this node because another process is connected in its name.

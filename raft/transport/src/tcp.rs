@@ -45,7 +45,7 @@ pub use self::incarnation::Incarnation;
 pub use self::inspect::{certificate_at, is_certified_at};
 use self::link::Peer;
 use self::presence::Presence;
-pub use self::presence::{Remember, Silence};
+pub use self::presence::Silence;
 use self::refusals::RefusalLog;
 pub use self::refusals::{Encounter, OnEncounter};
 pub use self::start_exchange::HistoryStore;
@@ -93,6 +93,8 @@ pub struct TcpOptions {
     pub disk_incarnation: String,
     /// Where peers connect to.
     pub listen: Listen,
+    /// The `host:port` that this node announces in its handshakes. Default: the address of its listener.
+    pub advertised: Option<String>,
     /// Must ask for client certificates; the ALPN is set by the transport.
     pub server_tls: Arc<rustls::ServerConfig>,
     /// Must present this node's certificate; the ALPN is set by the transport.
@@ -120,15 +122,11 @@ pub struct TcpOptions {
     /// Nodes of an earlier era are always refused. They are told to stop permanently only if this returns true, which
     /// is the default.
     pub is_era_final: IsEraFinal,
-    /// This node may call nodes of an earlier era. Until its era is final, its hello then doesn't make them stop. Releases up to
-    /// 0.4.0 refuse such a hello. Default: false.
+    /// This node may call nodes of an earlier era. Until its era is final, its hello then doesn't make them stop.
+    /// Default: false.
     pub may_call_earlier_era: bool,
     /// When a connected but silent peer counts as down. Default: never.
     pub silence: Silence,
-    /// The newest incarnation of each peer, as passed to [`TcpOptions::remember`] before this start.
-    pub newest: BTreeMap<NodeId, String>,
-    /// Persists the peers' incarnations for the next start. Default: does nothing.
-    pub remember: Remember,
     /// Receives the reason when a peer refuses this node. Default: does nothing.
     pub on_refused: Refused,
     /// Receives the failed handshakes that point to another hub. Default: does nothing.
@@ -152,6 +150,7 @@ impl TcpOptions {
             era: 0,
             disk_incarnation: disk_incarnation.into(),
             listen,
+            advertised: None,
             server_tls,
             client_tls,
             frame_bytes_max: 16 * 1024 * 1024,
@@ -166,8 +165,6 @@ impl TcpOptions {
             is_era_final: Arc::new(|| true),
             may_call_earlier_era: false,
             silence: Silence { pulse: KEEP_ALIVE, limit: SILENCE_MAX },
-            newest: BTreeMap::new(),
-            remember: Arc::new(|_, _| {}),
             on_refused: Arc::new(|_, _, _| {}),
             on_encounter: Arc::new(|_| {}),
         }
@@ -194,8 +191,7 @@ pub(crate) struct Shared {
     limits: Limits,
     handler: Arc<dyn PeerHandler>,
     presence: Arc<Presence>,
-    /// `None` if the node keeps no history of starts.
-    starts: Option<Starts>,
+    starts: Starts,
     metrics: TransportMetrics,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     addresses: AddressBook,
@@ -209,31 +205,15 @@ pub(crate) struct Shared {
 }
 
 impl TcpTransport {
-    /// Binds the listener and begins to take connections.
+    /// Binds the listener and begins to take connections. Copies of data directories are found by their
+    /// [history](crate::starts). The incarnation in `options` must be that of `history`.
     ///
     /// # Errors
     /// When the address can't be bound, or a limit is zero or beyond what a frame can say.
-    pub fn start(options: TcpOptions, handler: Arc<dyn PeerHandler>) -> io::Result<Arc<TcpTransport>> {
-        TcpTransport::listen(options, handler, None)
-    }
-
-    /// Like [`TcpTransport::start`], but finds copies of data directories by their [history](crate::starts), which replaces
-    /// [`TcpOptions::newest`] and [`TcpOptions::remember`]. The incarnation in `options` must be that of `history`.
-    ///
-    /// # Errors
-    /// As [`TcpTransport::start`].
-    pub fn start_with_history(
-        options: TcpOptions,
-        handler: Arc<dyn PeerHandler>,
-        history: Arc<dyn HistoryStore>,
-    ) -> io::Result<Arc<TcpTransport>> {
-        TcpTransport::listen(options, handler, Some(Starts::new(history)))
-    }
-
-    fn listen(
+    pub fn start(
         mut options: TcpOptions,
         handler: Arc<dyn PeerHandler>,
-        starts: Option<Starts>,
+        history: Arc<dyn HistoryStore>,
     ) -> io::Result<Arc<TcpTransport>> {
         check(&options)?;
         // The options outlive the listener, so they must not keep its socket.
@@ -241,10 +221,10 @@ impl TcpTransport {
         let listener = bind(std::mem::replace(&mut options.listen, unbound))?;
         let local_addr = listener.local_addr()?;
         let (alive, all_ended) = mpsc::channel(1);
-        Arc::make_mut(&mut options.server_tls).alpn_protocols = handshake::protocols(starts.is_some());
-        Arc::make_mut(&mut options.client_tls).alpn_protocols = handshake::protocols(starts.is_some());
-        let presence =
-            Presence::new(handler.clone(), options.silence, &options.newest, options.remember.clone());
+        Arc::make_mut(&mut options.server_tls).alpn_protocols = vec![handshake::ALPN.to_vec()];
+        Arc::make_mut(&mut options.client_tls).alpn_protocols = vec![handshake::ALPN.to_vec()];
+        let presence = Presence::new(handler.clone(), options.silence);
+        let advertised = options.advertised.clone().unwrap_or_else(|| local_addr.to_string());
         let shared = Arc::new(Shared {
             limits: Limits {
                 frame_bytes_max: options.frame_bytes_max,
@@ -253,11 +233,11 @@ impl TcpTransport {
                 pulse: options.silence.pulse,
             },
             presence: Arc::new(presence),
-            starts,
+            starts: Starts::new(history),
             handler,
             metrics: TransportMetrics::new(options.lane_queue_bytes_max, options.unauthenticated_max),
             peers: RwLock::new(BTreeMap::new()),
-            addresses: AddressBook::default(),
+            addresses: AddressBook::new(advertised, local_addr),
             inbound: Mutex::new(BTreeMap::new()),
             refusal_log: Mutex::default(),
             // Seeded from the standard library's random keys. Jitter only needs to differ between nodes.
@@ -285,12 +265,6 @@ impl TcpTransport {
     /// [`TcpOptions::lane_queue_bytes_max`]. Answers can't wait for room, so the limit must hold those that finish together.
     pub fn raise_answer_limit(&self, bytes: usize) {
         self.shared.limits.answer_bytes_max.fetch_max(bytes, Ordering::Relaxed);
-    }
-
-    /// Sets the `host:port` that this node announces in its handshakes. Only the first call counts, and only a transport
-    /// with a history announces anything.
-    pub fn advertise(&self, address: String) {
-        self.shared.addresses.set_own(address, self.local_addr);
     }
 
     /// The address that the listener is bound to.

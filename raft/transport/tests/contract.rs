@@ -12,7 +12,9 @@ use fleetline_types::NodeId;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use crate::integration::common::{Authority, ECHO, GROW, HOLD, Heard, Recorder, is_pending, joined, message};
+use crate::integration::common::{
+    Authority, ECHO, GROW, HOLD, Heard, Recorder, history, is_pending, joined, message,
+};
 
 const QUEUE_BYTES: usize = 256 * 1024;
 
@@ -362,11 +364,10 @@ async fn a_frozen_node_is_not_up() {
     let authority = Authority::new();
     let options = |node: u64| {
         let mut options = authority.options(node);
-        options.disk_incarnation = format!("disk-{node}/1/a");
         options.silence = Silence { pulse: Duration::from_millis(20), limit: Duration::from_millis(400) };
         options
     };
-    let first = TcpTransport::start(options(1), Arc::new(Recorder::default())).unwrap();
+    let first = TcpTransport::start(options(1), Arc::new(Recorder::default()), history(1)).unwrap();
     let second = options(2);
     let (tell, address) = tokio::sync::oneshot::channel();
     // A receiver sent here blocks the only thread of node 2 until its sender is dropped.
@@ -374,7 +375,7 @@ async fn a_frozen_node_is_not_up() {
     let node = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let second = TcpTransport::start(second, Arc::new(Recorder::default())).unwrap();
+            let second = TcpTransport::start(second, Arc::new(Recorder::default()), history(2)).unwrap();
             tell.send(second.local_addr()).unwrap();
             loop {
                 match frozen.try_recv() {

@@ -1,4 +1,4 @@
-//! Copies of a data directory on real connections, with and without the exchange of starts.
+//! Copies of a data directory on real connections.
 
 use std::io;
 use std::sync::Arc;
@@ -48,21 +48,13 @@ impl Node {
     fn start(authority: &Authority, id: u64, directory: &Arc<Directory>, nonce: u64) -> Node {
         directory.history.lock().begin(&format!("disk-{id}"), nonce);
         let incarnation = directory.history.lock().incarnation().to_string();
-        Node::with(authority, id, incarnation, Some(directory.clone()))
-    }
-
-    /// Without a directory, the node speaks the protocol of release 0.3.0.
-    fn with(authority: &Authority, id: u64, incarnation: String, directory: Option<Arc<Directory>>) -> Node {
         let mut options = authority.options(id);
         let refusals = Arc::<Mutex<Vec<RefusedReason>>>::default();
         let noted = refusals.clone();
         options.disk_incarnation = incarnation;
         options.on_refused = Arc::new(move |_, reason, _| noted.lock().push(reason));
         let recorder = Arc::new(Recorder::default());
-        let transport = match directory {
-            Some(directory) => TcpTransport::start_with_history(options, recorder.clone(), directory),
-            None => TcpTransport::start(options, recorder.clone()),
-        };
+        let transport = TcpTransport::start(options, recorder.clone(), directory.clone());
         Node { id: NodeId(id), transport: transport.unwrap(), recorder, refusals }
     }
 
@@ -105,35 +97,18 @@ async fn a_copy_that_was_started_twice_is_refused() {
     assert!(Node::start(&authority, 2, &original, 6).reaches(&peer).await);
 }
 
-/// No message passes before the peer's start is on the disk, whatever the peer's release is.
+/// No message passes before the peer's start is on the disk.
 #[tokio::test]
 async fn a_start_that_cannot_be_stored_is_not_admitted() {
-    for (is_earlier_release, connects) in [(false, false), (false, true), (true, false), (true, true)] {
+    for connects in [false, true] {
         let authority = Authority::new();
         let directory = Arc::<Directory>::default();
         let node = Node::start(&authority, 1, &directory, 1);
-        directory.history.lock().announce(NodeId(2)).unwrap();
+        // The node's own claim is already stored, so only the peer's start needs a write.
+        directory.history.lock().claim(NodeId(2), &[]).unwrap();
         directory.is_full.store(true, Ordering::Relaxed);
-        let peer = if is_earlier_release {
-            Node::with(&authority, 2, "disk-2/1/a".into(), None)
-        } else {
-            Node::start(&authority, 2, &Arc::default(), 2)
-        };
+        let peer = Node::start(&authority, 2, &Arc::default(), 2);
         assert!(!if connects { node.reaches(&peer).await } else { peer.reaches(&node).await });
         assert!(!peer.refusals.lock().contains(&RefusedReason::OldCopy));
     }
-}
-
-#[tokio::test]
-async fn a_peer_of_an_earlier_release_is_checked_by_its_number() {
-    let authority = Authority::new();
-    let directory = Arc::<Directory>::default();
-    let node = Node::start(&authority, 1, &directory, 1);
-    let peer = Node::with(&authority, 2, "disk-2/7/a".into(), None);
-    assert!(peer.reaches(&node).await && node.reaches(&peer).await);
-    assert_eq!(directory.history.lock().seen()[&2], "disk-2/7/a");
-    peer.leave(&node).await;
-    let copy = Node::with(&authority, 2, "disk-2/7/b".into(), None);
-    assert!(!copy.reaches(&node).await);
-    assert_eq!(*copy.refusals.lock(), [RefusedReason::OldCopy]);
 }

@@ -10,9 +10,9 @@ use fleetline_types::NodeId;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::integration::common::{Authority, CLUSTER, ECHO, Heard, Recorder, message};
 
@@ -38,6 +38,40 @@ fn hello(versions: (u32, u32), node: u64, lane: u8, cluster: &str, disk: &str) -
         head.extend(text.as_bytes());
     }
     frame(1, TRANSPORT, &head, 0)
+}
+
+/// The message with a claim. Only release 0.4.0 announces no address with it.
+fn claim(head: &str, announces: bool) -> Vec<u8> {
+    let body = if announces { r#"{"advertised":"n2","listen":"127.0.0.1:1","others":{}}"# } else { "" };
+    [frame(0, 0, head.as_bytes(), body.len() as u32), body.into()].concat()
+}
+
+/// Reads one frame, and returns its kind, its flags, and its head with its body.
+async fn read_frame(stream: &mut (impl AsyncReadExt + Unpin)) -> (u8, u8, String) {
+    let mut bytes = vec![0; stream.read_u32_le().await.unwrap() as usize];
+    stream.read_exact(&mut bytes).await.unwrap();
+    (bytes[0], bytes[1], String::from_utf8_lossy(&bytes[18..]).into_owned())
+}
+
+/// Runs the handshake of node 2, and returns the answer to its claim.
+async fn introduce(
+    tls: &mut TlsStream<TcpStream>,
+    lane: u8,
+    disk: &str,
+    announces: bool,
+) -> (u8, u8, String) {
+    tls.write_all(&hello((1, 1), 2, lane, CLUSTER, disk)).await.unwrap();
+    let (kind, flags, _) = read_frame(tls).await;
+    assert_eq!((kind, flags), (1, TRANSPORT), "a hello");
+    let (_, _, sightings) = read_frame(tls).await;
+    let head = format!(r#"[[],{{"incarnation":"{disk}","follows":{sightings},"others":{{}}}}]"#);
+    tls.write_all(&claim(&head, announces)).await.unwrap();
+    read_frame(tls).await
+}
+
+async fn join(tls: &mut TlsStream<TcpStream>, lane: u8, disk: &str) {
+    let (_, flags, answer) = introduce(tls, lane, disk, true).await;
+    assert_eq!(flags, 0, "{answer}");
 }
 
 struct Door {
@@ -71,7 +105,7 @@ impl Door {
     /// A TLS connection with a good certificate of node 2.
     async fn node_2(&self) -> TlsStream<TcpStream> {
         let leaf = self.authority.node(2);
-        self.tls(self.authority.client(Some(&leaf)), b"fleetline-peer/1").await.unwrap()
+        self.tls(self.authority.client(Some(&leaf)), b"fleetline-peer/2").await.unwrap()
     }
 
     /// Sends `bytes` as node 2 and reads until the other side ends the connection.
@@ -120,7 +154,7 @@ async fn strangers() {
     // TLS 1.3 lets the client finish first; the refusal comes with the first read.
     let foreign_client = foreign.client_that_trusts(&leaf, &door.authority);
     for config in [foreign_client, door.authority.client(None)] {
-        if let Ok(mut tls) = door.tls(config, b"fleetline-peer/1").await {
+        if let Ok(mut tls) = door.tls(config, b"fleetline-peer/2").await {
             assert_eq!(read_to_end(&mut tls).await, b"");
         }
     }
@@ -141,7 +175,7 @@ async fn strangers() {
 async fn a_client_is_no_node() {
     let door = Door::new();
     let leaf = door.authority.leaf("admin.plant.fleetline");
-    let mut tls = door.tls(door.authority.client(Some(&leaf)), b"fleetline-peer/1").await.unwrap();
+    let mut tls = door.tls(door.authority.client(Some(&leaf)), b"fleetline-peer/2").await.unwrap();
     // The hello may meet a closed connection already.
     let _ = tls.write_all(&hello((1, 1), 2, 0, CLUSTER, "d")).await;
     let answer = read_to_end(&mut tls).await;
@@ -183,6 +217,46 @@ async fn hellos_that_do_not_fit() {
     door.still_works().await;
 }
 
+#[tokio::test]
+async fn a_caller_before_release_0_5_0_is_refused() {
+    let door = Door::new();
+    let leaf = door.authority.node(2);
+    door.tls(door.authority.client(Some(&leaf)), b"fleetline-peer/1").await.unwrap_err();
+    door.refused(RefusedReason::Version, 1).await;
+
+    let (kind, flags, text) = introduce(&mut door.node_2().await, 0, "d/1/a", false).await;
+    assert_eq!((kind, flags), (2, TRANSPORT), "a refusal");
+    assert!(text.contains("node 2 runs a release before 0.5.0") && text.contains("stop all nodes"), "{text}");
+    door.refused(RefusedReason::Version, 2).await;
+    assert!(door.recorder.heard().is_empty());
+    join(&mut door.node_2().await, 0, "d/2/b").await;
+}
+
+#[tokio::test]
+async fn a_called_node_before_release_0_5_0_is_refused() {
+    for protocol in ["fleetline-peer/1", "fleetline-peer/2"] {
+        let door = Door::new();
+        let mut config = door.authority.server(&door.authority.node(2));
+        Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        door.transport
+            .set_peer(NodeId(2), PeerAddress { address: listener.local_addr().unwrap().to_string() });
+        let old_node = async {
+            let tcp = listener.accept().await.unwrap().0;
+            let Ok(mut tls) = TlsAcceptor::from(config).accept(tcp).await else { return };
+            let welcome = claim(r#"{"incarnation":"d/1/a","follows":[],"others":{}}"#, false);
+            let frames = [hello((1, 1), 2, 0, CLUSTER, "d/1/a"), frame(0, 0, b"[]", 0), welcome];
+            tls.write_all(&frames.concat()).await.unwrap();
+            read_to_end(&mut tls).await;
+        };
+        let (sent, ()) =
+            tokio::join!(door.transport.send(NodeId(2), Lane::Control, message(ECHO, 1, &[])), old_node);
+        let error = sent.unwrap_err().to_string();
+        assert!(error.contains("runs a release before 0.5.0"), "{protocol}: {error}");
+        assert!(door.recorder.heard().is_empty());
+    }
+}
+
 /// A removed node is refused with the reason, also when it was connected before.
 #[tokio::test]
 async fn a_removed_node() {
@@ -222,12 +296,9 @@ async fn broken_frames() {
     let oversize = frame(1, 0, b"", (16 << 20) + 1);
     let mut lying_head = frame(1, 0, b"", 0);
     lying_head[18..22].copy_from_slice(&9u32.to_le_bytes());
-    for bytes in [oversize, vec![0xff; 100], lying_head, frame(1, 1, b"answer", 0), good.clone()] {
+    for bytes in [oversize, vec![0xff; 100], lying_head, frame(1, 1, b"answer", 0), good] {
         let mut tls = door.node_2().await;
-        tls.write_all(&good).await.unwrap();
-        let mut welcome = vec![0; good.len()];
-        tls.read_exact(&mut welcome[..22]).await.unwrap();
-        assert_eq!(welcome[4..6], [1, TRANSPORT], "welcomed");
+        join(&mut tls, 0, "d").await;
         // It may be closed before all is written.
         let _ = tls.write_all(&bytes).await;
         read_to_end(&mut tls).await;
@@ -274,18 +345,14 @@ async fn many_connections() {
 async fn two_disks_with_one_name() {
     let door = Door::new();
     let mut first = door.node_2().await;
-    first.write_all(&hello((1, 1), 2, 0, CLUSTER, "first")).await.unwrap();
-    first.read_exact(&mut [0; 22]).await.unwrap();
+    join(&mut first, 0, "first").await;
     let answer = door.answer_to(&hello((1, 1), 2, 2, CLUSTER, "second")).await;
     assert!(String::from_utf8_lossy(&answer).contains("\"first\""));
     door.refused(RefusedReason::DiskIncarnation, 1).await;
     drop(first);
     door.recorder.until_heard(Heard::Down(2)).await;
     let mut second = door.node_2().await;
-    second.write_all(&hello((1, 1), 2, 2, CLUSTER, "second")).await.unwrap();
-    let mut welcome = [0; 22];
-    second.read_exact(&mut welcome).await.unwrap();
-    assert_eq!(welcome[4], 1);
+    join(&mut second, 2, "second").await;
 }
 
 /// A requester that calls the wrong node, or a cluster of another name, learns why it can't.

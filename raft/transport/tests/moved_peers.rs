@@ -4,38 +4,18 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_raft_transport::starts::StartHistory;
-use fleetline_raft_transport::tcp::{HistoryStore, Listen, TcpTransport};
+use fleetline_raft_transport::tcp::{Listen, TcpTransport};
 use fleetline_raft_transport::{Lane, PeerAddress, PeerTransport};
 use fleetline_types::NodeId;
-use parking_lot::Mutex;
 
-use crate::integration::common::{Authority, ECHO, Recorder, message};
+use crate::integration::common::{Authority, ECHO, message};
 
 fn start(authority: &Authority, node: u64) -> Arc<TcpTransport> {
     authority.start(node, |_| {}).0
 }
 
-struct History(Mutex<StartHistory>);
-
-impl HistoryStore for History {
-    fn update(&self, change: &mut dyn FnMut(&mut StartHistory)) -> std::io::Result<()> {
-        change(&mut self.0.lock());
-        Ok(())
-    }
-}
-
-/// Starts a node that announces `advertised`, or else the address of its listener.
-fn announcing(authority: &Authority, node: u64, advertised: Option<SocketAddr>) -> Arc<TcpTransport> {
-    let mut history = StartHistory::default();
-    history.begin(&format!("disk-{node}"), node);
-    let mut options = authority.options(node);
-    options.disk_incarnation = history.incarnation().to_string();
-    let history = Arc::new(History(Mutex::new(history)));
-    let transport =
-        TcpTransport::start_with_history(options, Arc::new(Recorder::default()), history).unwrap();
-    transport.advertise(advertised.unwrap_or(transport.local_addr()).to_string());
-    transport
+fn advertising(authority: &Authority, node: u64, address: impl ToString) -> Arc<TcpTransport> {
+    authority.start(node, |options| options.advertised = Some(address.to_string())).0
 }
 
 fn address_of(node: &TcpTransport) -> PeerAddress {
@@ -68,7 +48,7 @@ async fn a_reported_address_is_used_when_the_name_leads_to_another_node() {
 #[tokio::test]
 async fn the_last_good_address_is_used_when_the_lookup_fails() {
     let authority = Authority::new();
-    let [one, two] = [1, 2].map(|node| start(&authority, node));
+    let [one, two] = [1, 2].map(|node| advertising(&authority, node, "localhost"));
     one.set_peer(NodeId(2), name_of(two.local_addr()));
     assert!(reaches(&one, 2, Lane::Control).await);
     // Without a port the lookup fails before any name server is asked.
@@ -77,9 +57,9 @@ async fn the_last_good_address_is_used_when_the_lookup_fails() {
 }
 
 #[tokio::test]
-async fn a_peer_is_found_at_the_address_that_it_connects_from() {
+async fn a_peer_that_connects_is_found_where_it_listens() {
     let authority = Authority::new();
-    let [one, two] = [1, 2].map(|node| start(&authority, node));
+    let [one, two] = [1, 2].map(|node| advertising(&authority, node, "\0:1"));
     // A name with a NUL byte has no address, and no name server is asked about it.
     one.set_peer(NodeId(2), PeerAddress { address: format!("\0:{}", two.local_addr().port()) });
     assert!(!reaches(&one, 2, Lane::Control).await);
@@ -106,7 +86,7 @@ async fn an_address_that_accepts_and_stays_silent_does_not_hide_the_peer() {
 #[tokio::test]
 async fn two_nodes_that_know_only_a_third_find_each_other() {
     let authority = Authority::new();
-    let [one, two, three] = [1, 2, 3].map(|node| announcing(&authority, node, None));
+    let [one, two, three] = [1, 2, 3].map(|node| start(&authority, node));
     for node in [&two, &three] {
         node.set_peer(NodeId(1), address_of(&one));
         assert!(reaches(node, 1, Lane::Control).await);
@@ -122,8 +102,8 @@ async fn two_nodes_that_know_only_a_third_find_each_other() {
 #[tokio::test]
 async fn a_node_that_advertises_the_address_of_another_node_is_found_and_noticed() {
     let authority = Authority::new();
-    let [one, three] = [1, 3].map(|node| announcing(&authority, node, None));
-    let two = announcing(&authority, 2, Some(three.local_addr()));
+    let [one, three] = [1, 3].map(|node| start(&authority, node));
+    let two = advertising(&authority, 2, three.local_addr());
     two.set_peer(NodeId(1), address_of(&one));
     assert!(reaches(&two, 1, Lane::Control).await);
     assert!(reaches(&one, 2, Lane::Control).await);

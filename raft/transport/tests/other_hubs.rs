@@ -75,10 +75,10 @@ async fn other_tls_clients_are_no_encounter() {
     let (node, seen) = start(&Authority::new(), 1, |_| {});
     for (name, protocol) in [
         ("node-1.other.fleetline", "h2"),
-        ("node-1.other.example", "fleetline-peer/1"),
-        ("node-x.other.fleetline", "fleetline-peer/1"),
-        ("node-1.a.b.fleetline", "fleetline-peer/1"),
-        ("node-7.plant.fleetline", "fleetline-peer/1"),
+        ("node-1.other.example", "fleetline-peer/2"),
+        ("node-x.other.fleetline", "fleetline-peer/2"),
+        ("node-1.a.b.fleetline", "fleetline-peer/2"),
+        ("node-7.plant.fleetline", "fleetline-peer/2"),
     ] {
         let mut config = Authority::new().client(None);
         Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
@@ -94,7 +94,7 @@ async fn a_listener_is_identified_without_a_hello() {
     let options = authority.options(2);
     let own = options.client_tls.clone();
     let handler = Arc::new(super::common::Recorder::default());
-    let node = TcpTransport::start(options, handler.clone()).unwrap();
+    let node = TcpTransport::start(options, handler.clone(), super::common::history(2)).unwrap();
     let address = node.local_addr().to_string();
     let (peer, stranger) = (authority.options(1).client_tls, Authority::new().client(None));
     let name = |node: u64| format!("node-{node}.{CLUSTER}.fleetline");

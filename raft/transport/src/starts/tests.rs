@@ -135,40 +135,16 @@ fn only_one_of_two_simultaneous_claims_is_admitted() {
     assert_eq!(admitted, [true, false]);
 }
 
-/// A directory is rolled back to a release that only counts, and is upgraded again.
+/// Releases up to 0.3.0 stored only the last start of the directory and of each peer.
 #[test]
-fn rollbacks_and_upgrades() {
-    let mut hub = Hub::new();
-    let (number, nonce) = hub.nodes[0].newest();
-    let copy = StartHistory::inherited(number, nonce, BTreeMap::new());
-    let rolled_back = format!("disk0/{}/old", number + 1);
-    assert_eq!(hub.nodes[1].admit_by_number(id(0), "disk0/1/other"), Err(Outdated));
-    assert_eq!(hub.nodes[1].admit_by_number(id(0), &rolled_back), Ok(()));
-    assert_eq!(hub.nodes[1].admit_by_number(id(0), "disk0"), Ok(()), "release 0.1.0");
-    let upgraded = StartHistory::inherited(number + 1, "old", BTreeMap::new());
-    for (history, expected) in [(copy, Err(0)), (upgraded, Ok(()))] {
-        hub.nodes[0] = history;
-        (0..3).for_each(|_| hub.start(0));
-        assert_eq!(hub.meet(0, 1), expected);
+fn an_inherited_history_tells_the_original_from_a_copy() {
+    for (number, nonce, expected) in [(7, "a", Ok(())), (6, "z", Err(0)), (7, "b", Err(0))] {
+        let mut hub = Hub { nodes: Default::default(), nonces: 0 };
+        hub.nodes[0] = StartHistory::inherited(number, nonce, BTreeMap::new());
+        hub.nodes[1] = StartHistory::inherited(3, "c", BTreeMap::from([(0, "disk0/7/a".to_owned())]));
+        [0, 0, 0, 1].into_iter().for_each(|node| hub.start(node));
+        assert_eq!(hub.meet(0, 1), expected, "{number}/{nonce}");
     }
-    assert_eq!(hub.meet(0, 2), Ok(()));
-}
-
-/// A peer that only compares numbers admits each later start, and refuses a copy that was started alone.
-#[test]
-fn peers_of_an_earlier_release() {
-    let mut hub = Hub::new();
-    let mut copy = hub.nodes[0].clone();
-    for _ in 0..3 {
-        hub.start(0);
-        hub.nodes[0].announce(id(1)).unwrap();
-        let incarnation = hub.nodes[0].incarnation().to_string();
-        hub.nodes[1].admit_by_number(id(0), &incarnation).unwrap();
-    }
-    (100..200).for_each(|nonce| copy.begin("disk0", nonce));
-    assert!(copy.incarnation().is_behind(&hub.nodes[0].incarnation()));
-    hub.start(0);
-    assert_eq!(hub.meet(0, 1), Ok(()), "after the peer's upgrade");
 }
 
 #[test]

@@ -11,12 +11,9 @@
 //! 3. Start numbers are not stored, so the numbers from before a restore or a recovery are never compared.
 //! 4. Once a peer was reached, its fallback is that address until it announces a change. A relay at the advertised address is
 //!    therefore not bypassed when it stalls.
-//!
-//! Releases up to 0.4.0 announce nothing. Their fallback is the source of their connection, or a suggested address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::OnceLock;
 
 use fleetline_types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -30,7 +27,7 @@ const OTHERS_MAX: usize = 128;
 pub(crate) struct Contact {
     /// The number of the start. 0 if it is unknown.
     start: u64,
-    /// `host:port`. `None` if the peer has announced nothing.
+    /// `host:port`. `None` if the peer's address was only suggested.
     advertised: Option<String>,
     /// Where the peer listens.
     listen: SocketAddr,
@@ -51,59 +48,50 @@ pub(crate) struct Announcement {
 pub(crate) struct Meeting {
     pub peer: NodeId,
     pub start: u64,
-    /// The peer's IP address on this connection, with its known peer port.
+    /// The peer's address on this connection. Its port is ignored.
     pub seen_at: SocketAddr,
     pub is_inbound: bool,
 }
 
 /// The addresses of all peers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct AddressBook {
     /// This node's advertised address, and where it listens.
-    own: OnceLock<(String, SocketAddr)>,
+    own: (String, SocketAddr),
     contacts: watch::Sender<BTreeMap<NodeId, Contact>>,
     reached: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
 }
 
 impl AddressBook {
-    pub(crate) fn set_own(&self, advertised: String, listen: SocketAddr) {
-        self.own.get_or_init(|| (advertised, listen));
+    pub(crate) fn new(advertised: String, listen: SocketAddr) -> AddressBook {
+        AddressBook { own: (advertised, listen), contacts: Default::default(), reached: Default::default() }
     }
 
-    /// `None` if this node advertises no address.
-    pub(crate) fn announcement(&self) -> Option<Announcement> {
-        let (advertised, listen) = self.own.get()?.clone();
+    /// What this node sends in a handshake.
+    pub(crate) fn announcement(&self) -> Announcement {
+        let (advertised, listen) = self.own.clone();
         let contacts = self.contacts.borrow();
         let announced = contacts.iter().filter(|(_, contact)| contact.advertised.is_some());
         let others = announced.map(|(node, contact)| (node.0, contact.clone())).take(OTHERS_MAX).collect();
-        Some(Announcement { advertised, listen, others })
+        Announcement { advertised, listen, others }
     }
 
     /// Records a handshake. Reports count for the nodes that `accepts_report`. Returns the nodes whose contact has changed.
     pub(crate) fn learn(
         &self,
-        Meeting { peer, start, seen_at, is_inbound }: Meeting,
-        announcement: Option<Announcement>,
+        Meeting { peer, start, mut seen_at, is_inbound }: Meeting,
+        Announcement { advertised, listen, others }: Announcement,
         accepts_report: impl Fn(NodeId) -> bool,
     ) -> Vec<NodeId> {
-        let mut own = Contact { start, advertised: None, listen: seen_at, reached: None };
-        let mut reports = BTreeMap::new();
-        if let Some(Announcement { advertised, listen, others }) = announcement {
-            own.advertised = Some(advertised);
-            if listen.ip().is_unspecified() {
-                own.listen.set_port(listen.port());
-            } else {
-                own.listen = listen;
-            }
-            reports = others;
-        }
+        seen_at.set_port(listen.port());
+        let listen = if listen.ip().is_unspecified() { seen_at } else { listen };
+        let own = Contact { start, advertised: Some(advertised), listen, reached: None };
         // A running peer can get a new IP address. Only the source of its connections shows that.
         let is_news = |known: &Contact, new: &Contact| {
-            let is_same_start = start != 0 && known.start == start && known.advertised == new.advertised;
-            !is_same_start || (is_inbound && new.advertised.is_some())
+            is_inbound || known.start != start || known.advertised != new.advertised
         };
         let mut changed = Vec::from_iter(self.update(peer, own, is_news).then_some(peer));
-        for (node, report) in reports.into_iter().take(OTHERS_MAX) {
+        for (node, report) in others.into_iter().take(OTHERS_MAX) {
             let node = NodeId(node);
             if accepts_report(node) && self.update(node, report, |known, new| new.start > known.start) {
                 changed.push(node);
@@ -127,7 +115,7 @@ impl AddressBook {
         })
     }
 
-    /// Records a guess for a peer that has announced nothing. Returns whether the guess is new.
+    /// Records a guess for a peer whose announcement this node doesn't know. Returns whether the guess is new.
     pub(crate) fn suggest(&self, peer: NodeId, listen: SocketAddr) -> bool {
         self.contacts.send_if_modified(|contacts| match contacts.get_mut(&peer) {
             Some(known) if known.advertised.is_some() => false,
@@ -187,13 +175,12 @@ mod tests {
         let listen = SocketAddr::from(([0, 0, 0, 0], 4434));
         let announcement = Announcement { advertised: name.to_owned(), listen, others: BTreeMap::new() };
         let meeting = Meeting { peer: PEER, start, seen_at: at(host), is_inbound: true };
-        book.learn(meeting, Some(announcement), |_| true);
+        book.learn(meeting, announcement, |_| true);
     }
 
     /// Node 3 has met node 2, and then connects.
     fn report(book: &AddressBook, start: u64, name: &str, is_accepted: bool) {
-        let third = AddressBook::default();
-        third.set_own("n3:4434".to_owned(), at(3));
+        let third = AddressBook::new("n3:4434".to_owned(), at(3));
         meet(&third, start, name, 9);
         let meeting = Meeting { peer: NodeId(3), start: 1, seen_at: at(3), is_inbound: true };
         book.learn(meeting, third.announcement(), |_| is_accepted);
@@ -201,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_report_needs_a_newer_start_and_the_peer_itself_does_not() {
-        let book = AddressBook::default();
+        let book = AddressBook::new("n1:4434".to_owned(), at(100));
         let advertised = || book.advertised(PEER).unwrap();
         meet(&book, 5, "a:1", 1);
         report(&book, 4, "older:1", true);
@@ -216,7 +203,7 @@ mod tests {
 
     #[test]
     fn the_address_that_worked_is_the_fallback_until_the_peer_moves() {
-        let book = AddressBook::default();
+        let book = AddressBook::new("n1:4434".to_owned(), at(100));
         meet(&book, 1, "a:1", 1);
         assert_eq!(book.fallback(PEER), Some(at(1)));
         book.note_reached(PEER, at(7));
@@ -227,19 +214,5 @@ mod tests {
         assert_eq!(book.fallback(PEER), Some(at(2)));
         book.forget(PEER);
         assert_eq!(book.fallback(PEER), None);
-    }
-
-    #[test]
-    fn a_rollback_ends_the_announcement() {
-        let book = AddressBook::default();
-        let connects = || {
-            book.learn(Meeting { peer: PEER, start: 2, seen_at: at(2), is_inbound: true }, None, |_| true);
-        };
-        meet(&book, 1, "a:1", 1);
-        connects();
-        assert_eq!((book.advertised(PEER), book.fallback(PEER)), (None, Some(at(2))));
-        assert!(book.suggest(PEER, at(4)));
-        connects();
-        assert_eq!(book.fallback(PEER), Some(at(4)));
     }
 }

@@ -21,7 +21,7 @@ use super::Shared;
 use super::handshake::{Met, ask, peer_name};
 use super::inspect::is_certified_at;
 use super::link::tune;
-use crate::Lane;
+use crate::{Lane, RefusedReason};
 
 /// How long an address is tried alone.
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -141,6 +141,12 @@ impl Dialer {
         *self.handshaking.lock() = Some(address);
         let met = ask(shared, tcp, self.peer, self.lane).await;
         *self.handshaking.lock() = None;
+        if let Err(refusal) = &met
+            && refusal.reason == RefusedReason::Version
+        {
+            // Only an operator can end this, and the link reports only its first failures.
+            shared.refusal_log.lock().log(address, refusal.reason, &refusal.text);
+        }
         let met = met.map_err(|refusal| format!("{} ({})", refusal.text, refusal.reason.label()))?;
         shared.addresses.note_reached(self.peer, address);
         Ok(met)

@@ -7,12 +7,14 @@
 //!     │ ◄── hello (version chosen) or refused ── │
 //! ```
 //!
-//! Nodes that keep a history of starts continue with `start_exchange`, which also carries their addresses.
+//! The nodes continue with `start_exchange`, which also carries their addresses.
+//!
+//! Releases before 0.5.0 are refused. Up to 0.3.0 they offer only another application protocol, and 0.4.0 announces no address.
 //!
 //! Used by `link` and `accept`, which limit its duration. Invariant: the sender's identity in a hello is used only
 //! after it has been checked against the certificate.
 
-use std::io;
+use std::{fmt, io};
 
 use bytes::BytesMut;
 use fleetline_peer::MessageVersion;
@@ -26,8 +28,10 @@ use super::Shared;
 use super::addresses::{Announcement, Meeting};
 use super::incarnation::Incarnation;
 use super::presence::Joined;
-use super::refusals::{Encounter, foreign_call, is_wrong_certificate};
-use super::start_exchange::{Starts, receive, send};
+use super::refusals::{
+    Encounter, foreign_call, is_wrong_certificate, is_wrong_protocol, offers_only_old_protocol,
+};
+use super::start_exchange::{receive_claim, receive_sightings, send};
 use crate::Lane;
 use crate::frame::{
     Frame, HEADER_BYTES, HELLO_BYTES_MAX, Hello, RefusedReason, hello_frame, refused_frame, take_frame,
@@ -35,9 +39,7 @@ use crate::frame::{
 use crate::starts::{Claim, Sighting};
 
 /// The application protocol of peer connections.
-pub(crate) const ALPN: &[u8] = b"fleetline-peer/1";
-/// The same protocol, with the exchange of starts after the hellos.
-const ALPN_WITH_STARTS: &[u8] = b"fleetline-peer/2";
+pub(crate) const ALPN: &[u8] = b"fleetline-peer/2";
 /// Follows the era in a hello if that era doesn't replace the earlier eras yet.
 const NOT_FINAL: char = '?';
 /// TLS records that may wait for the socket; more of them a system call.
@@ -65,7 +67,7 @@ pub(crate) struct Met {
     pub joined: Joined,
     /// Bytes read beyond the hello.
     pub rest: BytesMut,
-    /// The answerer's claim, which [`welcome`] sends in place of the hello that was sent already.
+    /// The answerer's claim, which [`welcome`] sends. `None` on the requester's side.
     claim: Option<Claim>,
 }
 
@@ -79,6 +81,12 @@ pub(crate) async fn ask(shared: &Shared, tcp: TcpStream, peer: NodeId, lane: Lan
     if tls.as_ref().is_err_and(is_wrong_certificate) {
         (shared.on_encounter)(Encounter::WrongCertificate(peer));
     }
+    if tls.as_ref().is_err_and(is_wrong_protocol) {
+        return Err(too_old(format_args!(
+            "the address of node {} leads to another program, or that node",
+            peer.0
+        )));
+    }
     let mut tls = tls.map_err(tls_failed)?;
     tls.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
     let mut stream = TlsStream::Client(tls);
@@ -91,10 +99,8 @@ pub(crate) async fn ask(shared: &Shared, tcp: TcpStream, peer: NodeId, lane: Lan
             Err(refusal)
         }
         Err(refusal) => {
-            if exchange_of(shared, &stream).is_some() {
-                // Best effort: the peer waits for a claim, and logs why none comes.
-                let _ = write(&mut stream, &refused_frame(refusal.reason, &refusal.text)).await;
-            }
+            // Best effort: the peer waits for a claim, and logs why none comes.
+            let _ = write(&mut stream, &refused_frame(refusal.reason, &refusal.text)).await;
             Err(refusal)
         }
     }
@@ -107,10 +113,6 @@ async fn ask_over_tls(
     peer: NodeId,
     lane: Lane,
 ) -> Result<Joined, Refusal> {
-    let exchange = exchange_of(shared, stream);
-    if let (Some(starts), None) = (&shared.starts, exchange) {
-        starts.announce(shared, peer).await?;
-    }
     let versions = (MessageVersion::OLDEST as u32, MessageVersion::NEWEST as u32);
     write(stream, &hello_frame(&own_hello(shared, versions, lane))).await?;
     let hello = read_hello(stream, rest).await?;
@@ -121,15 +123,12 @@ async fn ask_over_tls(
     if hello.lane != lane {
         return Err(refusal(RefusedReason::Malformed, "peer answers for another lane".into()));
     }
-    let Some(starts) = exchange else {
-        let joined = join_by_number(shared, &hello).await?;
-        learn_addresses(shared, stream, &hello, None);
-        return Ok(joined);
-    };
-    let own = starts.claim(shared, peer, receive(stream, rest).await?.0).await?;
-    send(stream, &(starts.sightings_of(shared, peer).await?, own), shared.addresses.announcement()).await?;
-    let (claim, announcement) = receive(stream, rest).await?;
-    let joined = join_by_claim(shared, starts, &hello, claim).await?;
+    let starts = &shared.starts;
+    let own = starts.claim(shared, peer, receive_sightings(stream, rest).await?).await?;
+    let sightings = starts.sightings_of(shared, peer).await?;
+    send(stream, &(sightings, own), Some(shared.addresses.announcement())).await?;
+    let (claim, announcement) = receive_claim(stream, rest, peer).await?;
+    let joined = join_by_claim(shared, &hello, claim).await?;
     learn_addresses(shared, stream, &hello, announcement);
     Ok(joined)
 }
@@ -142,13 +141,15 @@ pub(crate) async fn meet(shared: &Shared, tcp: TcpStream) -> Result<Met, Refusal
     if let Some(encounter) = foreign_call(&begun.client_hello(), from, &shared.cluster) {
         (shared.on_encounter)(encounter);
     }
-    let mut tls = begun.into_stream(shared.server_tls.clone()).await.map_err(tls_failed)?;
+    let is_too_old = offers_only_old_protocol(&begun.client_hello());
+    let tls = begun.into_stream(shared.server_tls.clone()).await;
+    let mut tls = tls.map_err(|error| if is_too_old { too_old("the peer") } else { tls_failed(error) })?;
     tls.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
     let mut stream = TlsStream::Server(tls);
     let mut rest = BytesMut::with_capacity(HELLO_BYTES_MAX);
     match meet_over_tls(shared, &mut stream, &mut rest).await {
         Ok((Hello { node: peer, lane, .. }, joined, claim)) => {
-            Ok(Met { stream, peer, lane, joined, rest, claim })
+            Ok(Met { stream, peer, lane, joined, rest, claim: Some(claim) })
         }
         Err(refusal) if refusal.by_peer => Err(refusal),
         Err(refusal) => {
@@ -168,7 +169,7 @@ async fn meet_over_tls(
     shared: &Shared,
     stream: &mut Stream,
     rest: &mut BytesMut,
-) -> Result<(Hello, Joined, Option<Claim>), Refusal> {
+) -> Result<(Hello, Joined, Claim), Refusal> {
     let peer = certified_node(shared, stream)?;
     let hello = read_hello(stream, rest).await?;
     if MessageVersion::negotiate(hello.versions.0, hello.versions.1).is_none() {
@@ -183,32 +184,22 @@ async fn meet_over_tls(
         ));
     }
     check_hello(shared, &hello, peer)?;
-    let Some(starts) = exchange_of(shared, stream) else {
-        if let Some(starts) = &shared.starts {
-            starts.announce(shared, peer).await?;
-        }
-        let joined = join_by_number(shared, &hello).await?;
-        learn_addresses(shared, stream, &hello, None);
-        return Ok((hello, joined, None));
-    };
-    answer_hello(shared, stream, hello.lane).await?;
-    send(stream, &starts.sightings_of(shared, peer).await?, None).await?;
-    let ((sightings, claim), announcement) = receive::<(Vec<Sighting>, Claim)>(stream, rest).await?;
-    let own = starts.claim(shared, peer, sightings).await?;
-    let joined = join_by_claim(shared, starts, &hello, claim).await?;
+    let version = MessageVersion::NEWEST as u32;
+    write(stream, &hello_frame(&own_hello(shared, (version, version), hello.lane))).await?;
+    send(stream, &shared.starts.sightings_of(shared, peer).await?, None).await?;
+    let ((sightings, claim), announcement) =
+        receive_claim::<(Vec<Sighting>, Claim)>(stream, rest, peer).await?;
+    let own = shared.starts.claim(shared, peer, sightings).await?;
+    let joined = join_by_claim(shared, &hello, claim).await?;
     learn_addresses(shared, stream, &hello, announcement);
-    Ok((hello, joined, Some(own)))
+    Ok((hello, joined, own))
 }
 
 /// Records where an admitted peer is, and what it reports of other nodes.
-fn learn_addresses(shared: &Shared, stream: &Stream, hello: &Hello, announcement: Option<Announcement>) {
+fn learn_addresses(shared: &Shared, stream: &Stream, hello: &Hello, announcement: Announcement) {
     let Ok(mut seen_at) = stream.get_ref().0.get_ref().peer_addr() else { return };
     let (peer, is_inbound) = (hello.node, matches!(stream, TlsStream::Server(_)));
     seen_at.set_ip(seen_at.ip().to_canonical());
-    if is_inbound && announcement.is_none() {
-        let Some(port) = shared.peers.read().get(&peer).and_then(|peer| peer.port()) else { return };
-        seen_at.set_port(port);
-    }
     let start = Incarnation::parse(&hello.disk_incarnation).start.map_or(0, |(number, _)| number);
     let accepts_report =
         |node| node != shared.node && !shared.presence.is_up(node) && !(shared.is_removed)(node);
@@ -221,41 +212,15 @@ fn learn_addresses(shared: &Shared, stream: &Stream, hello: &Hello, announcement
 
 /// Tells the requester that it may ask.
 pub(crate) async fn welcome(shared: &Shared, met: &mut Met) -> Result<(), Refusal> {
-    match met.claim.take() {
-        Some(claim) => send(&mut met.stream, &claim, shared.addresses.announcement()).await,
-        None => answer_hello(shared, &mut met.stream, met.lane).await,
-    }
-}
-
-async fn answer_hello(shared: &Shared, stream: &mut Stream, lane: Lane) -> Result<(), Refusal> {
-    let version = MessageVersion::NEWEST as u32;
-    write(stream, &hello_frame(&own_hello(shared, (version, version), lane))).await
-}
-
-/// This node's history, if both sides of the connection exchange their starts.
-fn exchange_of<'a>(shared: &'a Shared, stream: &Stream) -> Option<&'a Starts> {
-    shared.starts.as_ref().filter(|_| stream.get_ref().1.alpn_protocol() == Some(ALPN_WITH_STARTS))
+    let claim = met.claim.take().expect("invariant: only the answerer welcomes, and only once");
+    send(&mut met.stream, &claim, Some(shared.addresses.announcement())).await
 }
 
 /// The connection is counted first, so that the start of a second process is never remembered.
-async fn join_by_claim(
-    shared: &Shared,
-    starts: &Starts,
-    hello: &Hello,
-    claim: Claim,
-) -> Result<Joined, Refusal> {
-    let joined = shared.presence.join_validated(hello.node, hello.lane, &hello.disk_incarnation)?;
-    starts.admit(shared, hello.node, claim).await?;
+async fn join_by_claim(shared: &Shared, hello: &Hello, claim: Claim) -> Result<Joined, Refusal> {
+    let joined = shared.presence.join(hello.node, hello.lane, &hello.disk_incarnation)?;
+    shared.starts.admit(shared, hello.node, claim).await?;
     Ok(joined)
-}
-
-async fn join_by_number(shared: &Shared, hello: &Hello) -> Result<Joined, Refusal> {
-    let Hello { node, lane, disk_incarnation, .. } = hello;
-    let Some(starts) = &shared.starts else {
-        return shared.presence.join(*node, *lane, disk_incarnation);
-    };
-    starts.admit_by_number(shared, *node, disk_incarnation.clone()).await?;
-    shared.presence.join_validated(*node, *lane, disk_incarnation)
 }
 
 /// The DNS name in the certificate of a node.
@@ -265,6 +230,15 @@ pub(crate) fn peer_name(node: NodeId, cluster: &str) -> String {
 
 pub(crate) fn refusal(reason: RefusedReason, text: String) -> Refusal {
     Refusal { reason, text, by_peer: false }
+}
+
+/// The refusal of a peer whose release this node can't work with.
+pub(crate) fn too_old(peer: impl fmt::Display) -> Refusal {
+    let text = format!(
+        "{peer} runs a release before 0.5.0, which can't be in one cluster with this release: stop all nodes, and \
+         start each with the new binary"
+    );
+    refusal(RefusedReason::Version, text)
 }
 
 fn own_hello(shared: &Shared, versions: (u32, u32), lane: Lane) -> Hello {
@@ -278,8 +252,8 @@ fn own_hello(shared: &Shared, versions: (u32, u32), lane: Lane) -> Hello {
 /// The node that the peer's certificate names, after the checks that TLS leaves to us.
 fn certified_node(shared: &Shared, stream: &Stream) -> Result<NodeId, Refusal> {
     let tls = stream.get_ref().1;
-    if !matches!(tls.alpn_protocol(), Some(ALPN | ALPN_WITH_STARTS)) {
-        return Err(refusal(RefusedReason::Tls, "peer doesn't speak fleetline-peer/1".into()));
+    if tls.alpn_protocol() != Some(ALPN) {
+        return Err(refusal(RefusedReason::Tls, "peer doesn't speak fleetline-peer/2".into()));
     }
     let certificate: &CertificateDer<'_> = tls
         .peer_certificates()
@@ -301,7 +275,7 @@ fn check_certificate(shared: &Shared, stream: &Stream, peer: NodeId) -> Result<(
     Err(refusal(RefusedReason::Node, format!("certificate names node {found}, expected {peer}")))
 }
 
-/// A cluster's name with its era; release 0.1.0 knows the first one alone, without a number.
+/// A cluster's name with its era. The first era has no number.
 fn cluster_with_era(cluster: &str, era: u32) -> String {
     match era {
         0 => cluster.to_owned(),
@@ -404,9 +378,4 @@ pub(crate) async fn write<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -
 
 fn tls_failed(error: io::Error) -> Refusal {
     refusal(RefusedReason::Tls, error.to_string())
-}
-
-/// The application protocols that a node offers, best first.
-pub(crate) fn protocols(has_history: bool) -> Vec<Vec<u8>> {
-    has_history.then_some(ALPN_WITH_STARTS).into_iter().chain([ALPN]).map(<[u8]>::to_vec).collect()
 }

@@ -56,11 +56,6 @@ impl Peer {
         self.links.iter().for_each(|link| link.set_address(address));
     }
 
-    /// The port of the configured address.
-    pub(crate) fn port(&self) -> Option<u16> {
-        self.link(Lane::Control).state.lock().address.rsplit_once(':')?.1.parse().ok()
-    }
-
     /// Whether this node's connection on the control lane is open.
     pub(crate) fn is_connected(&self) -> bool {
         let state = self.link(Lane::Control).state.lock();

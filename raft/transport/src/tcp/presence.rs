@@ -10,9 +10,6 @@
 //!    disk is refused while the first is connected.
 //! 3. A second process with a clone of the same disk is also refused while the first process is responsive.
 //!
-//! A transport without a [history of starts](crate::starts) also compares the numbers of starts here, and refuses a
-//! process whose number is behind.
-//!
 //! A frozen process keeps its connections open for a long time, so a peer counts as up only while it sends data. On
 //! [`Lane::Control`], an idle side sends a keep-alive every [`Silence::pulse`].
 
@@ -27,7 +24,6 @@ use tokio::time::Instant;
 
 use super::handshake::{Refusal, refusal};
 use super::incarnation::Incarnation;
-use super::start_exchange::old_copy_text;
 use crate::{Lane, PeerHandler, RefusedReason};
 
 /// The timing that distinguishes a silent peer from an idle peer.
@@ -39,17 +35,11 @@ pub struct Silence {
     pub limit: Duration,
 }
 
-/// Told the newest incarnation of a peer whenever it changes. Must not block.
-pub type Remember = Arc<dyn Fn(NodeId, &str) + Send + Sync>;
-
 pub(crate) struct Presence {
     handler: Arc<dyn PeerHandler>,
     silence: Silence,
-    remember: Remember,
     telling: Mutex<()>,
     peers: Mutex<BTreeMap<NodeId, Present>>,
-    /// The newest start of each peer that was ever here.
-    newest: Mutex<BTreeMap<NodeId, Incarnation>>,
 }
 
 struct Present {
@@ -84,38 +74,13 @@ impl Heard {
 
 impl Present {
     fn is_up(&self, limit: Duration) -> bool {
-        // An earlier release says nothing for long when it is idle.
-        let pulses = self.pulsing > 0 && self.incarnation.start.is_some();
-        !pulses || self.heard.silent_for() < limit
+        self.pulsing == 0 || self.heard.silent_for() < limit
     }
 }
 
 impl Presence {
-    pub(crate) fn new(
-        handler: Arc<dyn PeerHandler>,
-        silence: Silence,
-        newest: &BTreeMap<NodeId, String>,
-        remember: Remember,
-    ) -> Presence {
-        let newest = newest.iter().map(|(node, claimed)| (*node, Incarnation::parse(claimed))).collect();
-        Presence {
-            handler,
-            silence,
-            remember,
-            telling: Mutex::new(()),
-            peers: Mutex::new(BTreeMap::new()),
-            newest: Mutex::new(newest),
-        }
-    }
-
-    /// Counts a connection in; the guard counts it out.
-    ///
-    /// # Errors
-    /// Why this incarnation may not connect, and what there is instead.
-    pub(crate) fn join(self: &Arc<Self>, node: NodeId, lane: Lane, claimed: &str) -> Result<Joined, Refusal> {
-        self.check_rival(node, claimed)?;
-        self.check_newest(node, &Incarnation::parse(claimed))?;
-        self.join_validated(node, lane, claimed)
+    pub(crate) fn new(handler: Arc<dyn PeerHandler>, silence: Silence) -> Presence {
+        Presence { handler, silence, telling: Mutex::new(()), peers: Mutex::new(BTreeMap::new()) }
     }
 
     /// Refuses an incarnation while another process is connected as this node.
@@ -126,13 +91,11 @@ impl Presence {
             .map_or(Ok(()), |present| self.check_present(node, present, &Incarnation::parse(claimed)))
     }
 
-    /// Like [`Presence::join`], for a start that is checked by its history.
-    pub(crate) fn join_validated(
-        self: &Arc<Self>,
-        node: NodeId,
-        lane: Lane,
-        claimed: &str,
-    ) -> Result<Joined, Refusal> {
+    /// Counts a connection until the returned guard is dropped.
+    ///
+    /// # Errors
+    /// If another process is connected as this node.
+    pub(crate) fn join(self: &Arc<Self>, node: NodeId, lane: Lane, claimed: &str) -> Result<Joined, Refusal> {
         let incarnation = Incarnation::parse(claimed);
         let telling = self.telling.lock();
         let (first, heard) = {
@@ -179,20 +142,6 @@ impl Presence {
                 "node {node} is already running, and a second process connects with a copy of its data directory"
             );
             return Err(refusal(RefusedReason::Twin, text));
-        }
-        Ok(())
-    }
-
-    fn check_newest(&self, node: NodeId, incarnation: &Incarnation) -> Result<(), Refusal> {
-        let mut newest = self.newest.lock();
-        let known = newest.get(&node);
-        if known.is_some_and(|known| incarnation.is_behind(known)) {
-            return Err(refusal(RefusedReason::OldCopy, old_copy_text(node)));
-        }
-        if incarnation.start.is_some() && known != Some(incarnation) {
-            newest.insert(node, incarnation.clone());
-            drop(newest);
-            (self.remember)(node, &incarnation.to_string());
         }
         Ok(())
     }
@@ -264,9 +213,8 @@ mod tests {
         }
     }
 
-    fn presence(handler: Arc<Heard>, newest: &[&str]) -> Arc<Presence> {
-        let newest = newest.iter().map(|claimed| (NODE, (*claimed).to_owned())).collect();
-        Arc::new(Presence::new(handler, SILENCE, &newest, Arc::new(|_, _| {})))
+    fn presence(handler: Arc<Heard>) -> Arc<Presence> {
+        Arc::new(Presence::new(handler, SILENCE))
     }
 
     fn refused(presence: &Arc<Presence>, claimed: &str) -> Option<RefusedReason> {
@@ -277,7 +225,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn first_and_last() {
         let heard = Arc::new(Heard::default());
-        let presence = presence(heard.clone(), &[]);
+        let presence = presence(heard.clone());
         let first = presence.join(NODE, Lane::Control, "a").ok().unwrap();
         let second = presence.join(NODE, Lane::Bulk, "a").ok().unwrap();
         assert_eq!(refused(&presence, "b"), Some(RefusedReason::DiskIncarnation));
@@ -289,14 +237,12 @@ mod tests {
         assert_eq!(*heard.0.lock(), [("up", 2), ("down", 2), ("up", 2)]);
     }
 
-    /// A frozen process has standing connections and says nothing: it isn't up. One of an earlier release may just be
-    /// idle, and so may a connection that nobody keeps awake.
+    /// A frozen process has standing connections and says nothing: it isn't up. A connection without keep-alives may
+    /// just be idle.
     #[tokio::test(start_paused = true)]
     async fn silence_is_no_presence() {
-        for (claimed, lane, up) in
-            [("d/1/a", Lane::Control, false), ("d", Lane::Control, true), ("d/1/a", Lane::Bulk, true)]
-        {
-            let presence = presence(Arc::default(), &[]);
+        for (claimed, lane, up) in [("d/1/a", Lane::Control, false), ("d/1/a", Lane::Bulk, true)] {
+            let presence = presence(Arc::default());
             let joined = presence.join(NODE, lane, claimed).ok().unwrap();
             tokio::time::advance(Duration::from_millis(900)).await;
             assert!(presence.is_up(NODE));
@@ -307,19 +253,15 @@ mod tests {
         }
     }
 
-    /// A second process on a copy of the folder waits until the first has gone or is silent. An older copy than was
-    /// here before is always refused, also by a node that has restarted since.
+    /// A second process on a copy of the folder waits until the first has gone or is silent.
     #[tokio::test(start_paused = true)]
     async fn copies_of_a_folder() {
-        let presence = presence(Arc::default(), &["d/6/x"]);
-        assert_eq!(refused(&presence, "d/6/y"), Some(RefusedReason::OldCopy));
-        assert_eq!(refused(&presence, "d/5/y"), Some(RefusedReason::OldCopy));
+        let presence = presence(Arc::default());
         let _lingers = presence.join(NODE, Lane::Control, "d/7/a").ok().unwrap();
         assert_eq!(refused(&presence, "d/7/b"), Some(RefusedReason::Twin));
         assert_eq!(refused(&presence, "d/8/b"), Some(RefusedReason::Twin));
         assert_eq!(refused(&presence, "d/7/a"), None);
         tokio::time::advance(Duration::from_millis(1100)).await;
-        assert_eq!(refused(&presence, "d/7/b"), Some(RefusedReason::OldCopy));
         assert_eq!(refused(&presence, "d/8/b"), None);
         assert_eq!(refused(&presence, "d/7/a"), Some(RefusedReason::Twin));
     }

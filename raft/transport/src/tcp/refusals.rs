@@ -1,6 +1,6 @@
 //! Reports failed handshakes: to the log, and to the node if another hub may be involved.
 //!
-//! Called by `accept` and `handshake`. The node draws the conclusions.
+//! Called by `accept`, `dial` and `handshake`. The node draws the conclusions.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -8,12 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_types::NodeId;
+use rustls::AlertDescription;
 use rustls::server::ClientHello;
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::handshake::ALPN;
 use crate::RefusedReason;
 
+/// The application protocols of all releases begin with this.
+const ALPN_PREFIX: &[u8] = b"fleetline-peer/";
 /// Each address and reason is logged once in this period.
 const LOG_PERIOD: Duration = Duration::from_secs(60);
 /// The most lines in a period.
@@ -40,7 +44,7 @@ pub type OnEncounter = Arc<dyn Fn(Encounter) + Send + Sync>;
 
 /// The encounter, if `hello` asks for the peer protocol and for a node of a cluster other than `own_cluster`.
 pub(super) fn foreign_call(hello: &ClientHello<'_>, from: IpAddr, own_cluster: &str) -> Option<Encounter> {
-    hello.alpn()?.find(|protocol| protocol.starts_with(b"fleetline-peer/"))?;
+    hello.alpn()?.find(|protocol| protocol.starts_with(ALPN_PREFIX))?;
     let name = hello.server_name()?.strip_prefix("node-")?.strip_suffix(".fleetline")?;
     let (node, cluster) = name.split_once('.')?;
     let is_foreign = node.parse::<u64>().is_ok() && !cluster.contains('.') && cluster != own_cluster;
@@ -49,8 +53,22 @@ pub(super) fn foreign_call(hello: &ClientHello<'_>, from: IpAddr, own_cluster: &
 
 /// Whether TLS has failed because this node rejects the other side's certificate.
 pub(super) fn is_wrong_certificate(error: &io::Error) -> bool {
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
-    matches!(cause, Some(rustls::Error::InvalidCertificate(_)))
+    matches!(tls_cause(error), Some(rustls::Error::InvalidCertificate(_)))
+}
+
+/// Whether TLS has failed because the other side doesn't know this node's application protocol.
+pub(super) fn is_wrong_protocol(error: &io::Error) -> bool {
+    matches!(tls_cause(error), Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
+}
+
+fn tls_cause(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Whether `hello` offers a peer protocol, but only one that is older than this node's.
+pub(super) fn offers_only_old_protocol(hello: &ClientHello<'_>) -> bool {
+    let offered = hello.alpn().into_iter().flatten().filter(|protocol| protocol.starts_with(ALPN_PREFIX));
+    offered.max().is_some_and(|newest| newest < ALPN)
 }
 
 /// The rate-limited log of refused connections.

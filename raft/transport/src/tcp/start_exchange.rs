@@ -8,10 +8,10 @@
 //!     │ ◄─ claim ────────────────────────── │  and before it uses the connection
 //! ```
 //!
-//! Called by `handshake` if both sides offer the protocol `fleetline-peer/2`. Each message is a request frame whose head
-//! is JSON, and a refusal may replace it. With a peer of an earlier release, only the hellos are exchanged.
+//! Called by `handshake`. Each message is a request frame whose head is JSON, and a refusal may replace it.
 //!
-//! The body of a frame with a claim holds the sender's [`Announcement`], also as JSON. Release 0.4.0 ignores the body.
+//! The body of a frame with a claim holds the sender's [`Announcement`], also as JSON. Release 0.4.0 sends no body, and is
+//! refused for that.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 
 use super::Shared;
 use super::addresses::Announcement;
-use super::handshake::{Refusal, Stream, read_frame, refusal, write};
+use super::handshake::{Refusal, Stream, read_frame, refusal, too_old, write};
 use crate::frame::{Frame, put_message};
 use crate::starts::{Claim, Outdated, Sighting, StartHistory};
 use crate::{PeerMessage, RefusedReason};
@@ -38,6 +38,14 @@ pub trait HistoryStore: Send + Sync {
     /// # Errors
     /// If the change can't be stored. The history is then as before.
     fn update(&self, change: &mut dyn FnMut(&mut StartHistory)) -> io::Result<()>;
+}
+
+/// A history that is only in memory.
+impl HistoryStore for parking_lot::Mutex<StartHistory> {
+    fn update(&self, change: &mut dyn FnMut(&mut StartHistory)) -> io::Result<()> {
+        change(&mut self.lock());
+        Ok(())
+    }
 }
 
 /// The history of a running transport.
@@ -82,24 +90,6 @@ impl Starts {
         Err(refusal(RefusedReason::DiskIncarnation, text))
     }
 
-    /// Call this before a hello is sent to a peer of an earlier release.
-    pub(crate) async fn announce(&self, shared: &Shared, peer: NodeId) -> Result<(), Refusal> {
-        let announced = self.update(shared, move |history| history.announce(peer)).await?;
-        announced.map_err(|Outdated| own_copy(shared, peer))
-    }
-
-    /// Remembers the start in the hello of a peer of an earlier release.
-    pub(crate) async fn admit_by_number(
-        &self,
-        shared: &Shared,
-        peer: NodeId,
-        incarnation: String,
-    ) -> Result<(), Refusal> {
-        let admitted =
-            self.update(shared, move |history| history.admit_by_number(peer, &incarnation)).await?;
-        admitted.map_err(|Outdated| refusal(RefusedReason::OldCopy, old_copy_text(peer)))
-    }
-
     async fn update<T: Send + 'static>(
         &self,
         shared: &Shared,
@@ -121,13 +111,12 @@ impl Starts {
     }
 }
 
-pub(crate) fn old_copy_text(node: NodeId) -> String {
-    format!("node {node} connects with an old copy of its data directory, which lacks later data")
-}
-
 /// Tells this node that its directory is a copy. The refusal has another reason, because the peer's directory is not.
 fn own_copy(shared: &Shared, peer: NodeId) -> Refusal {
-    let text = old_copy_text(shared.node);
+    let text = format!(
+        "node {} connects with an old copy of its data directory, which lacks later data",
+        shared.node
+    );
     (shared.on_refused)(peer, RefusedReason::OldCopy, &text);
     refusal(RefusedReason::DiskIncarnation, text)
 }
@@ -147,15 +136,29 @@ pub(crate) async fn send(
     write(stream, &frame).await
 }
 
-pub(crate) async fn receive<T: DeserializeOwned>(
+pub(crate) async fn receive_sightings(
     stream: &mut Stream,
     buf: &mut BytesMut,
-) -> Result<(T, Option<Announcement>), Refusal> {
+) -> Result<Vec<Sighting>, Refusal> {
+    serde_json::from_slice(&receive(stream, buf).await?.head).map_err(malformed)
+}
+
+/// Reads the message with the claim of `peer`.
+pub(crate) async fn receive_claim<T: DeserializeOwned>(
+    stream: &mut Stream,
+    buf: &mut BytesMut,
+    peer: NodeId,
+) -> Result<(T, Announcement), Refusal> {
+    let message = receive(stream, buf).await?;
+    let body = message.body.iter().find(|part| !part.is_empty());
+    let body = body.ok_or_else(|| too_old(format_args!("node {}", peer.0)))?;
+    let announcement = serde_json::from_slice(body).map_err(malformed)?;
+    Ok((serde_json::from_slice(&message.head).map_err(malformed)?, announcement))
+}
+
+async fn receive(stream: &mut Stream, buf: &mut BytesMut) -> Result<PeerMessage, Refusal> {
     match read_frame(stream, buf, MESSAGE_BYTES_MAX).await? {
-        Frame::Request { message, .. } => {
-            let announcement = message.body.first().and_then(|body| serde_json::from_slice(body).ok());
-            Ok((serde_json::from_slice(&message.head).map_err(malformed)?, announcement))
-        }
+        Frame::Request { message, .. } => Ok(message),
         _ => Err(refusal(RefusedReason::Malformed, "peer doesn't send its history of starts".into())),
     }
 }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use fleetline_raft_transport::tcp::{Identify, Listen, TcpOptions, TcpTransport};
+use fleetline_raft_transport::starts::StartHistory;
+use fleetline_raft_transport::tcp::{HistoryStore, Identify, Listen, TcpOptions, TcpTransport};
 use fleetline_raft_transport::{Lane, PeerHandler, PeerMessage, Replier};
 use fleetline_types::{GroupId, NodeId};
 use parking_lot::{Condvar, Mutex};
@@ -222,7 +223,7 @@ impl Authority {
         TcpOptions::new(
             NodeId(node),
             CLUSTER,
-            format!("disk-{node}"),
+            first_start(node).incarnation().to_string(),
             Listen::Address("127.0.0.1:0".parse().unwrap()),
             self.server(&leaf),
             self.client(Some(&leaf)),
@@ -238,8 +239,19 @@ impl Authority {
         let mut options = self.options(node);
         change(&mut options);
         let recorder = Arc::new(Recorder::default());
-        (TcpTransport::start(options, recorder.clone()).unwrap(), recorder)
+        (TcpTransport::start(options, recorder.clone(), history(node)).unwrap(), recorder)
     }
+}
+
+fn first_start(node: u64) -> StartHistory {
+    let mut history = StartHistory::default();
+    history.begin(&format!("disk-{node}"), node);
+    history
+}
+
+/// The history that belongs to [`Authority::options`].
+pub fn history(node: u64) -> Arc<dyn HistoryStore> {
+    Arc::new(Mutex::new(first_start(node)))
 }
 
 impl Leaf {
