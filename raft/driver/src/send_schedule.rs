@@ -182,7 +182,7 @@ fn is_small(entries: &[Entry]) -> bool {
 /// openraft 0.10.0-alpha.37 checks that it still leads, and only then reads the commit index (its issue 2245). If the
 /// thread pauses in between while the node is deposed and elected again, old entries get the new term's commit index. A
 /// receiver that has missed both elections would apply them, although they have been overwritten. Senders and
-/// receivers both call this, because the other node may run an earlier release.
+/// receivers both call this.
 pub(crate) fn without_later_commit(mut request: AppendRequest) -> AppendRequest {
     let term = vote_parts(&request.vote).0;
     request.leader_commit = request.leader_commit.filter(|commit| log_id_from_raft(commit).term <= term);

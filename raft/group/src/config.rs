@@ -62,8 +62,8 @@ impl GroupConfig {
         }
     }
 
-    /// How long a peer may take to answer a heartbeat or a vote request. A follower of release 0.3.0 answers a heartbeat only
-    /// when it has stored the entries before it, so this is never shorter than `append_timeout`.
+    /// How long a peer may take to answer a heartbeat or a vote request. A slow disk can delay the answer, so this is never
+    /// shorter than `append_timeout`.
     pub fn reply_timeout(&self) -> Duration {
         self.append_timeout.max(self.election.1)
     }

@@ -220,8 +220,6 @@ impl SnapshotStore {
     /// One that [`GroupError::waits_for_space`] if the disk is too full; those of the disk, the log and the state store.
     pub(crate) async fn redo_install(&self) -> Result<Option<String>, GroupError> {
         let group = self.group;
-        // Releases up to 0.4.0 leave this file.
-        self.dir.discard_kept(group).map_err(failed)?;
         if !self.dir.pending_installs().map_err(failed)?.contains(&group) {
             return Ok(None);
         }

@@ -26,9 +26,3 @@ pub mod resident_memory;
 pub use clock::{Clock, Monotonic};
 pub use disk::{Disk, DiskFile, FileLock, OpenMode};
 pub use entropy::Entropy;
-
-// Module names of earlier releases.
-#[doc(hidden)]
-pub use incremental_sync as growing;
-#[doc(hidden)]
-pub use resident_memory as resident;

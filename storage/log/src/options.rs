@@ -39,6 +39,8 @@ pub struct LogOptions {
     pub writer: WriterMode,
     /// External knowledge about the log's history.
     pub past: Past,
+    /// The groups of which this log has the only copy; none.
+    pub only_copies: OnlyCopies,
 }
 
 impl LogOptions {
@@ -56,6 +58,7 @@ impl LogOptions {
             mark: MarkPolicy::EverySync,
             writer: WriterMode::Thread,
             past: Past::Unknown,
+            only_copies: OnlyCopies::default(),
         }
     }
 }

@@ -31,8 +31,8 @@ use crate::segment::SEGMENT_BYTES_MAX;
 use crate::shared::{Core, Request, Work, note};
 use crate::vote_copy::Votes;
 use crate::{
-    Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogOptions, LogStats, NodeLog, OnlyCopies,
-    Purpose, RecoveryReport, VoteRecord, WriterMode, reader, recovery, repair, retention,
+    Done, GroupLogState, InstallPrefix, LogEntry, LogError, LogOptions, LogStats, NodeLog, Purpose,
+    RecoveryReport, VoteRecord, WriterMode, reader, recovery, repair, retention,
 };
 
 /// Name of the lock file in the log's folder.
@@ -56,24 +56,13 @@ impl SegLog {
     /// # Errors
     /// `Misuse` for options out of range or a folder that another process has open; `Io`. Damage is
     /// no error: it is in the report, and the entries concerned read as unavailable.
+    /// With [`LogOptions::only_copies`], also an error that [`LogError::is_unreadable_end`].
     pub fn open(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
-        options: LogOptions,
+        mut options: LogOptions,
     ) -> Result<(Arc<SegLog>, RecoveryReport), LogError> {
-        SegLog::open_with(disk, clock, options, &OnlyCopies::default())
-    }
-
-    /// Like [`SegLog::open`], for a node that has the only copy of some groups.
-    ///
-    /// # Errors
-    /// Those of [`SegLog::open`], and an error that [`LogError::is_unreadable_end`].
-    pub fn open_with(
-        disk: Arc<dyn Disk>,
-        clock: Arc<dyn Clock>,
-        options: LogOptions,
-        only_copies: &OnlyCopies,
-    ) -> Result<(Arc<SegLog>, RecoveryReport), LogError> {
+        let only_copies = std::mem::take(&mut options.only_copies);
         let dir = options.dir.clone();
         let io_error = |error: std::io::Error| LogError::Io(format!("{}: {error}", dir.display()));
         if options.segment_bytes == 0 || options.segment_bytes > SEGMENT_BYTES_MAX {
@@ -98,7 +87,7 @@ impl SegLog {
         let votes = Votes::open(&*disk, &options.dir).map_err(io_error)?;
         let mode = options.writer;
         let core = Arc::new(Core::new(disk, clock, options, mark));
-        let (start, report) = recovery::recover(&core, found, votes, only_copies)?;
+        let (start, report) = recovery::recover(&core, found, votes, &only_copies)?;
         let writer = Writer::start(core.clone(), start).map_err(io_error)?;
         core.measure_segments();
         core.chore(|chores| chores.look = true);

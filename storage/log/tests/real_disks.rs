@@ -22,11 +22,10 @@ const OTHER: GroupId = GroupId(2);
 
 fn try_open(disk: &MemDisk, clock: Arc<ManualClock>, only_copies: &OnlyCopies) -> Result<Opened, LogError> {
     let past = if disk.list(Path::new("/log")).is_ok() { Past::Begun } else { Past::Unknown };
-    SegLog::open_with(
+    SegLog::open(
         Arc::new(disk.clone()),
         clock,
-        LogOptions { past, ..options("/log", 1 << 20) },
-        only_copies,
+        LogOptions { past, only_copies: only_copies.clone(), ..options("/log", 1 << 20) },
     )
 }
 

@@ -5,6 +5,7 @@
 //!   g7.install    a complete snapshot that must be installed install
 //!                 (with its progress in the name: `pending`)
 //!   *.tmp         being written; worthless after a crash
+//!   *.state       left by releases up to 0.4.0; worthless
 //! ```
 //!
 //! One caller at a time per group and kind of file; different groups don't touch each other.
@@ -12,7 +13,6 @@
 pub(crate) mod install_steps;
 pub(crate) mod pending;
 pub(crate) mod space;
-mod state_file;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use crate::dir::pending::{Cut, PendingFile, parse_name};
 use crate::dir::space::Ledger;
 use crate::format::SnapshotMeta;
-use crate::verify::{Part, SnapshotReader};
+use crate::verify::SnapshotReader;
 use crate::{SnapshotError, Staging};
 
 /// Where snapshots are kept, and what must be left free beside them.
@@ -55,32 +55,19 @@ pub struct SnapshotDir {
 }
 
 impl SnapshotDir {
-    /// Opens the folder, creating it when missing, and deletes half-written files.
+    /// Opens the folder, creating it when missing, and deletes worthless files.
     ///
     /// # Errors
     /// `Io`.
     pub fn open(disk: Arc<dyn Disk>, options: SnapshotOptions) -> Result<SnapshotDir, SnapshotError> {
-        let dir = SnapshotDir::create(disk, options)?;
-        for name in dir.names()?.iter().filter(|name| name.ends_with(".tmp")) {
+        disk.create_dir_all(&options.dir).map_err(|error| SnapshotError::io(&options.dir, &error))?;
+        let dir = SnapshotDir { disk, options, ledger: Arc::default() };
+        for name in dir.names()?.iter().filter(|name| name.ends_with(".tmp") || name.ends_with(".state")) {
             dir.remove_path(&dir.options.dir.join(name))?;
         }
         // The previous process may have been killed between a rename or a removal and its sync.
         dir.sync()?;
         Ok(dir)
-    }
-
-    fn create(disk: Arc<dyn Disk>, options: SnapshotOptions) -> Result<SnapshotDir, SnapshotError> {
-        disk.create_dir_all(&options.dir).map_err(|error| SnapshotError::io(&options.dir, &error))?;
-        Ok(SnapshotDir { disk, options, ledger: Arc::default() })
-    }
-
-    /// Another folder in this one, with the same reserve: for snapshots that aren't a replica's.
-    ///
-    /// # Errors
-    /// `Io`.
-    pub fn beside(&self, name: &str) -> Result<SnapshotDir, SnapshotError> {
-        let options = SnapshotOptions { dir: self.options.dir.join(name), ..self.options.clone() };
-        SnapshotDir::create(self.disk.clone(), options)
     }
 
     /// The size of the group's staging file; 0 if there is none, or it can't be read.
@@ -196,7 +183,7 @@ impl SnapshotDir {
         let cost = pending.sections.iter().map(|section| section.cost).sum();
         let room = if pending.cut.is_none() { self.room_for_all(group, cost)? } else { None };
         if room.is_some() {
-            let reader = SnapshotReader::begin(&pending.path, &pending.file, Part::Whole)?;
+            let reader = SnapshotReader::begin(&pending.path, &pending.file)?;
             crate::install::install(reader, log, state)?;
         } else {
             crate::dir::install_steps::install(self, pending, log, state)?;
@@ -210,9 +197,7 @@ impl SnapshotDir {
     /// # Errors
     /// `Io`.
     pub fn remove_group(&self, group: GroupId) -> Result<(), SnapshotError> {
-        for kind in ["state", "state.tmp", "staging"] {
-            self.remove(group, kind)?;
-        }
+        self.discard_staged(group)?;
         self.discard_pending(group)
     }
 

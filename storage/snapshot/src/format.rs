@@ -10,8 +10,6 @@
 //!   trailer:  rows u64 | entries u64 | sha-256 of all bytes before the trailer frame
 //! ```
 //!
-//! A state file (`state_file`) has the same form without entries frames, and a trailer of its own.
-//!
 //! Why two checksums: the crc finds damage as soon as a frame is there, which tells a resumed
 //! transfer how far its bytes are good; the hash covers the order and number of frames too.
 

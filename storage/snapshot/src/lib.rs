@@ -54,7 +54,7 @@ pub use format::{
 pub use restore::{Renew, Until, restore};
 pub use source::{Piece, SnapshotSource};
 pub use staging::Staging;
-pub use verify::{Chunk, Part, SnapshotReader};
+pub use verify::{Chunk, SnapshotReader};
 
 #[cfg(test)]
 extern crate self as fleetline_snapshot;

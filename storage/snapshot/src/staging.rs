@@ -19,7 +19,7 @@ use fleetline_env::{DiskFile, OpenMode};
 use fleetline_types::mutant;
 
 use crate::dir::install_steps::{CUT_ALIGNMENT, step_room};
-use crate::verify::{Chunk, Part, SnapshotReader};
+use crate::verify::{Chunk, SnapshotReader};
 use crate::{SnapshotDir, SnapshotError, SnapshotMeta};
 
 /// The most that is written between two calls of `sync_some`.
@@ -136,7 +136,7 @@ impl Staging {
     }
 
     fn verify(&self) -> Result<(), SnapshotError> {
-        let reader = SnapshotReader::verified(&self.path, &self.file, Part::Whole)?;
+        let reader = SnapshotReader::verified(&self.path, &self.file)?;
         if *reader.meta() == self.meta {
             return Ok(());
         }
@@ -154,7 +154,7 @@ fn good_bytes(
     file: &Arc<dyn DiskFile>,
     meta: &SnapshotMeta,
 ) -> Result<u64, SnapshotError> {
-    let mut reader = match SnapshotReader::begin(path, file, Part::Whole) {
+    let mut reader = match SnapshotReader::begin(path, file) {
         Ok(reader) if reader.meta() == meta => reader,
         Err(error @ SnapshotError::Io { .. }) => return Err(error),
         Ok(_) | Err(_) => return Ok(0),

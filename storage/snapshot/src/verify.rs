@@ -23,15 +23,6 @@ use crate::format::{
     decode_entries, decode_rows,
 };
 
-/// Which part of a snapshot a file must hold.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// The rows alone.
-    State,
-    /// Rows and all entries of the range that the header names.
-    Whole,
-}
-
 /// The next piece of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Chunk {
@@ -47,7 +38,6 @@ pub enum Chunk {
 pub struct SnapshotReader {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    part: Part,
     len: u64,
     /// Where the next frame begins: everything before was checked.
     at: u64,
@@ -68,22 +58,14 @@ impl SnapshotReader {
     ///
     /// # Errors
     /// `Damaged`, `NewerFormat`, `Io`.
-    pub fn verified(
-        path: &Path,
-        file: &Arc<dyn DiskFile>,
-        part: Part,
-    ) -> Result<SnapshotReader, SnapshotError> {
-        let mut pass = SnapshotReader::begin(path, file, part)?;
+    pub fn verified(path: &Path, file: &Arc<dyn DiskFile>) -> Result<SnapshotReader, SnapshotError> {
+        let mut pass = SnapshotReader::begin(path, file)?;
         while pass.next_chunk()? != Chunk::End {}
-        SnapshotReader::begin(path, file, part)
+        SnapshotReader::begin(path, file)
     }
 
     /// Opens a file and checks its header only.
-    pub(crate) fn begin(
-        path: &Path,
-        file: &Arc<dyn DiskFile>,
-        part: Part,
-    ) -> Result<SnapshotReader, SnapshotError> {
+    pub(crate) fn begin(path: &Path, file: &Arc<dyn DiskFile>) -> Result<SnapshotReader, SnapshotError> {
         let len = file.len().map_err(|error| SnapshotError::io(path, &error))?;
         let mut prelude = [0; PRELUDE_BYTES];
         read_exact(path, &**file, len, 0, &mut prelude)?;
@@ -102,7 +84,6 @@ impl SnapshotReader {
         Ok(SnapshotReader {
             path: path.to_path_buf(),
             file: Arc::clone(file),
-            part,
             len,
             at: at + frame.len(),
             meta,
@@ -123,11 +104,6 @@ impl SnapshotReader {
     /// Bytes that were read and found good.
     pub fn position(&self) -> u64 {
         self.at
-    }
-
-    /// Rows read so far.
-    pub fn row_count(&self) -> u64 {
-        self.rows
     }
 
     /// The next chunk; `End` again and again at the end.
@@ -176,7 +152,7 @@ impl SnapshotReader {
     }
 
     fn take_entries(&mut self, entries: Vec<LogEntry>) -> Result<Chunk, DecodeError> {
-        if self.part == Part::State || entries.is_empty() {
+        if entries.is_empty() {
             return Err(invalid("entries where none belong"));
         }
         for LogEntry { id, .. } in &entries {
@@ -200,8 +176,7 @@ impl SnapshotReader {
     }
 
     fn take_trailer(&mut self, trailer: &Trailer, frame_bytes: u64) -> Result<Chunk, DecodeError> {
-        let entries = if self.part == Part::State { 0 } else { self.meta.entry_count() };
-        if self.entries != entries || trailer.entries != self.entries {
+        if self.entries != self.meta.entry_count() || trailer.entries != self.entries {
             return Err(invalid("not all entries are there"));
         }
         if trailer.rows != self.rows {
@@ -371,7 +346,7 @@ mod tests {
         let path = Path::new("/g7.install");
         let file = MemDisk::new().open(path, OpenMode::CreateNew).unwrap();
         file.write_at(0, &[IoSlice::new(bytes)]).unwrap();
-        let mut reader = SnapshotReader::verified(path, &file, Part::Whole)?;
+        let mut reader = SnapshotReader::verified(path, &file)?;
         let mut chunks = Vec::new();
         loop {
             match reader.next_chunk()? {

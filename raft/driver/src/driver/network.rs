@@ -431,7 +431,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> RpcResult<messages::VoteResponse> {
         let term = vote_parts(&request.vote).0;
         let mut answer = self.ask_vote(MessageKind::PreVote, request).await?;
-        // A peer may not know of the election that this replica awaits, and release 0.3.0 awaits none.
+        // A peer may not know of the election that this replica awaits.
         if answer.vote_granted
             && let Some(entry) = self.factory.entry()
             && let Some(awaited) = entry.group.awaited_candidate()

@@ -37,7 +37,7 @@ use crate::messages::{self, MessageError};
 const CALLS_MAX: Load = Load { calls: 20_480, bytes: 44 << 20 };
 /// The lower limit at which [long calls](PeerService::is_long) are refused.
 const LONG_CALLS_MAX: Load = Load { calls: 16_384, bytes: 36 << 20 };
-/// The reason for a refusal at these limits. Other releases send and compare the same text.
+/// The reason for a refusal at these limits. Release 0.5.0 recognizes this text.
 pub(super) const BUSY: &str = "too many calls at once";
 /// The shortest time between two warnings about one peer and lane.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);

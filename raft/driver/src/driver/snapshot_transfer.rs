@@ -293,7 +293,7 @@ pub(crate) fn receive(
                 }
                 match answer {
                     Ok(Accepted::From(resume_at)) => pb::SnapshotBeginResponse { resume_at, ..accepted },
-                    // The echoed vote lets the leader go straight to FINISH. Releases up to 0.3.0 ignore it.
+                    // The echoed vote lets the leader go straight to FINISH.
                     Ok(Accepted::Unneeded) => pb::SnapshotBeginResponse { vote, ..accepted },
                     Err(refused) => pb::SnapshotBeginResponse { refused, ..Default::default() },
                 }

@@ -16,7 +16,7 @@ use fleetline_env::{DiskFile, OpenMode};
 use fleetline_types::GroupId;
 
 use crate::dir::install_steps::step_bytes;
-use crate::verify::{Chunk, Part, SnapshotReader};
+use crate::verify::{Chunk, SnapshotReader};
 use crate::{SnapshotDir, SnapshotError, SnapshotMeta};
 
 /// The most that the log needs for an entry beyond its size in a snapshot: a longer header, the index and encryption.
@@ -76,7 +76,7 @@ impl PendingFile {
         let path = dir.path(group, &Cut::kind(cut));
         let file = dir.open_file(&path, mode)?;
         let step = step_bytes(file.len().map_err(|error| SnapshotError::io(&path, &error))?);
-        let mut reader = SnapshotReader::begin(&path, &file, Part::Whole)?;
+        let mut reader = SnapshotReader::begin(&path, &file)?;
         let mut sections: Vec<Section> = Vec::new();
         while cut.is_none_or(|cut| reader.position() < cut.end) {
             let start = reader.position();

@@ -43,7 +43,7 @@ pub struct Shortage {
 
 #[derive(Debug)]
 struct Claim {
-    /// The size that the sender has announced. Senders up to release 0.3.0 announce 0.
+    /// The size that the sender has announced.
     total: u64,
     staged: AtomicU64,
 }

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use fleetline_log::NodeLog;
 use fleetline_log::memory::MemLog;
 use fleetline_snapshot::{SnapshotError, SnapshotMeta};
-use fleetline_state::StateStore;
 use fleetline_types::LogIndex;
 
 use crate::integration::kit::*;
@@ -160,31 +159,4 @@ fn install_waits_for_the_log_and_can_be_redone() {
         assert!(node.dir().pending_installs().unwrap().is_empty());
     }
     assert!((3..20).contains(&failures), "{failures} of 20 failed");
-}
-
-/// Whenever the power goes while a state part is written, the older one or the new one is there,
-/// whole, and the next try works.
-#[test]
-fn state_part_survives_power_cuts_at_every_change() {
-    let (sender, old) = sender(LARGE);
-    let new = SnapshotMeta { id: "s-new".into(), ..old.clone() };
-    let write = |node: &Node| node.dir().write_state(&new, &mut *node.state.snapshot(G).unwrap());
-    sender.disk.record();
-    write(&sender).unwrap();
-    let changes = sender.disk.recorded();
-    let mut seen = [0; 2];
-    for n in 0..=changes {
-        for disk in sender.disk.images_after(n, 42, 6) {
-            let state = sender.state.clone();
-            let log = sender.log.clone();
-            let node = Node { disk, state, log, is_sealed: false };
-            let found = node.dir().state(G).unwrap().expect("there was one before").meta().clone();
-            assert!(found == old || found == new, "after {}", sender.disk.describe(n));
-            assert!(n < changes || found == new, "it was durable when the call returned");
-            seen[usize::from(found == new)] += 1;
-            write(&node).unwrap();
-            assert_eq!(node.dir().state(G).unwrap().unwrap().meta(), &new);
-        }
-    }
-    assert!(seen[0] > 0 && seen[1] > 0, "{seen:?}");
 }

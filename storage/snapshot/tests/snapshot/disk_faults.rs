@@ -71,15 +71,4 @@ fn an_unreadable_block_is_damage() {
         node.disk.make_unreadable(Path::new("/snapshots/g7.install"), at..at + 1).unwrap();
         assert!(node.dir().pending(G).is_err_and(is_damage));
     }
-    sender.disk.make_unreadable(Path::new("/snapshots/g7.state"), 400_000..400_001).unwrap();
-    assert!(sender.dir().state(G).is_err_and(is_damage));
-}
-
-#[test]
-fn a_state_part_that_fails_leaves_no_file() {
-    let (sender, meta) = sender(SMALL);
-    sender.disk.inject(FaultRule::once(FaultKind::Sync, "tmp"));
-    let mut rows = fleetline_state::StateStore::snapshot(&sender.state, G).unwrap();
-    sender.dir().write_state(&meta, &mut *rows).unwrap_err();
-    assert_eq!(files(&sender), ["g7.state"]);
 }

@@ -67,17 +67,6 @@ fn rot_is_seen_before_the_install() {
     receiver.install().unwrap();
 }
 
-/// Rot in a state file is seen when the source is opened, or else when it is read.
-#[test]
-fn rot_at_the_sender_is_not_sent() {
-    let (sender, _) = sender(LARGE);
-    let open = || sender.dir().source(G, std::sync::Arc::new(sender.log.clone()));
-    let mut opened_before = open().unwrap();
-    sender.disk.corrupt(Path::new("/snapshots/g7.state"), 500_000, 1).unwrap();
-    assert!(matches!(open(), Err(SnapshotError::Damaged { .. })));
-    assert!(opened_before.stream_chunk(500_000, 1).unwrap_err().to_string().contains("damaged"));
-}
-
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 

@@ -269,12 +269,14 @@ pub struct Node {
     pub log: TestLog,
     /// It has a data key.
     pub is_sealed: bool,
+    /// The snapshot that it sends.
+    pub offer: Option<SnapshotMeta>,
 }
 
 impl Node {
     pub fn new() -> Node {
         let state = FusedState { model: MemState::new(), fuse: Fuse::new(u64::MAX) };
-        Node { disk: MemDisk::new(), state, log: TestLog::new(), is_sealed: false }
+        Node { disk: MemDisk::new(), state, log: TestLog::new(), is_sealed: false, offer: None }
     }
 
     pub fn dir(&self) -> SnapshotDir {
@@ -299,7 +301,7 @@ impl Node {
         let model = self.state.model.crash(seed);
         let log = TestLog { groups: Arc::new(Mutex::new(self.log.groups.lock().clone())), ..TestLog::new() };
         let state = FusedState { model, fuse: Fuse::new(u64::MAX) };
-        Node { disk: self.disk.crash(seed), state, log, is_sealed: self.is_sealed }
+        Node { disk: self.disk.crash(seed), state, log, is_sealed: self.is_sealed, offer: self.offer.clone() }
     }
 
     /// All that a snapshot replaces or must leave alone.
@@ -357,9 +359,7 @@ pub fn sender(sizes: Sizes) -> (Node, SnapshotMeta) {
         first_retained: LogIndex(sizes.first),
         membership: Bytes::from_static(b"n1 n2 n3"),
     };
-    let mut view = node.state.snapshot(G).unwrap();
-    node.dir().write_state(&meta, &mut *view).unwrap();
-    (node, meta)
+    (Node { offer: Some(meta.clone()), ..node }, meta)
 }
 
 /// A node that has an older, differing replica of `G`, and another group.
@@ -397,8 +397,11 @@ pub fn expected(
 }
 
 pub fn source(sender: &Node) -> SnapshotSource {
-    let meta = sender.dir().kept(G).unwrap().unwrap();
-    SnapshotSource::of_view(meta, sender.state.snapshot(G).unwrap(), Arc::new(sender.log.clone())).unwrap()
+    source_with_log(sender, Arc::new(sender.log.clone())).unwrap()
+}
+
+pub fn source_with_log(sender: &Node, log: Arc<dyn NodeLog>) -> Result<SnapshotSource, SnapshotError> {
+    SnapshotSource::of_view(sender.offer.clone().unwrap(), sender.state.snapshot(G).unwrap(), log)
 }
 
 /// The whole stream, asked in pieces of `max_bytes`.

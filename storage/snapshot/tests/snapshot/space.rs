@@ -82,7 +82,7 @@ fn the_estimate_is_close_to_the_size() {
     let entries = (0..meta.last.index.0 + 20).map(|index| entry(index, LARGE.entry_bytes)).collect();
     log.append(G, entries, Box::new(|_| ())).unwrap();
     // Only the second log knows its sizes.
-    for source in [source(&sender), sender.dir().source(G, Arc::new(log)).unwrap()] {
+    for source in [source(&sender), source_with_log(&sender, Arc::new(log)).unwrap()] {
         let estimate = source.estimate_bytes();
         assert!(estimate.abs_diff(bytes) < bytes / 50, "{estimate} for {bytes}");
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fleetline_snapshot::{Part, SnapshotDir, SnapshotError, SnapshotMeta, SnapshotReader};
+use fleetline_snapshot::{SnapshotDir, SnapshotError, SnapshotMeta, SnapshotReader, SnapshotSource};
 use fleetline_state::{StateBatch, StateStore};
 use fleetline_types::LogIndex;
 use proptest::prelude::*;
@@ -200,11 +200,11 @@ fn begins_anew_for_another_snapshot() {
 #[test]
 fn forks_read_the_same_bytes_in_any_order() {
     let (sender, meta) = sender(Sizes { rows: 100, row_bytes: 100_000, ..SMALL });
+    let whole = stream(&mut source(&sender), usize::MAX);
     let mut first = source(&sender);
     let mut deletion = StateBatch::default();
     deletion.delete_group(G);
     sender.state.write(deletion).unwrap();
-    let whole = stream(&mut sender.dir().source(G, Arc::new(sender.log.clone())).unwrap(), usize::MAX);
     let mut second = first.fork();
     for offset in [9_000_000, 5, 4_300_000, whole.len() - 1, 0, 8_000_000] {
         for (source, offset) in [(&mut first, offset), (&mut second, whole.len() - 1 - offset)] {
@@ -227,7 +227,7 @@ fn a_stale_snapshot_is_gone() {
     sender.log.retain(LARGE.first + 2);
     let gone =
         |index| SnapshotError::Gone { group: G, index: LogIndex(index), first: LogIndex(LARGE.first + 2) };
-    let opened = sender.dir().source(G, Arc::new(sender.log.clone()));
+    let opened = source_with_log(&sender, Arc::new(sender.log.clone()));
     assert_eq!(opened.unwrap_err(), gone(LARGE.first));
     let offset = whole.len() as u64 - 1_000_000;
     assert_eq!(open.stream_chunk(offset, 10).unwrap_err(), gone(LARGE.first));
@@ -301,7 +301,7 @@ fn a_long_loss_takes_linear_time() {
     assert_eq!(receiver.contents(), expected);
 }
 
-/// Neither side eats into the reserve that belongs to the log.
+/// The receiver does not use the reserve that belongs to the log.
 #[test]
 fn leaves_the_reserve_alone() {
     let (sender, meta) = sender(LARGE);
@@ -322,12 +322,6 @@ fn leaves_the_reserve_alone() {
     let staging = receiver.dir().begin(&meta).unwrap();
     assert_eq!(staging.offset(), bytes, "nothing is sent again");
     staging.finish().unwrap();
-
-    sender.disk.set_capacity(Some(2_000_000));
-    let again = SnapshotMeta { id: "s-again".into(), ..meta.clone() };
-    let full = sender.dir().write_state(&again, &mut *sender.state.snapshot(G).unwrap()).unwrap_err();
-    assert!(matches!(full, SnapshotError::DiskFull { .. }), "{full}");
-    assert_eq!(sender.dir().state(G).unwrap().unwrap().meta(), &meta, "the older one is still there");
 }
 
 /// A snapshot that the format can't hold is refused before anything is written.
@@ -340,7 +334,8 @@ fn refuses_impossible_headers() {
         SnapshotMeta { membership: vec![0; (1 << 20) + 1].into(), ..meta.clone() },
         SnapshotMeta { first_retained: LogIndex(SMALL.last + 2), ..meta.clone() },
     ] {
-        sender.dir().write_state(&bad, &mut *sender.state.snapshot(G).unwrap()).unwrap_err();
+        let rows = sender.state.snapshot(G).unwrap();
+        SnapshotSource::of_view(bad.clone(), rows, Arc::new(sender.log.clone())).unwrap_err();
         sender.dir().begin(&bad).unwrap_err();
         SnapshotMeta::decode(bad.encode().into()).unwrap_err();
     }
@@ -355,12 +350,21 @@ fn removes_a_group() {
     transfer(&sender, &receiver, &meta, 50);
     receiver.dir().begin(&meta).unwrap();
     let other = SnapshotMeta { group: OTHER, ..meta };
-    receiver.dir().write_state(&other, &mut *receiver.state.snapshot(OTHER).unwrap()).unwrap();
-    assert_eq!(files(&receiver), ["g7.install", "g7.staging", "g8.state"]);
+    receiver.dir().begin(&other).unwrap();
+    assert_eq!(files(&receiver), ["g7.install", "g7.staging", "g8.staging"]);
     receiver.dir().remove_group(G).unwrap();
     receiver.dir().remove_group(G).unwrap();
-    assert_eq!(files(&receiver.restart(0)), ["g8.state"]);
-    assert!(receiver.dir().state(G).unwrap().is_none());
+    assert_eq!(files(&receiver.restart(0)), ["g8.staging"]);
+}
+
+#[test]
+fn state_files_of_earlier_releases_are_deleted() {
+    let node = receiver();
+    node.dir();
+    let path = Path::new("/snapshots/g7.state");
+    fleetline_env::Disk::open(&node.disk, path, fleetline_env::OpenMode::CreateNew).unwrap();
+    node.dir();
+    assert!(files(&node).is_empty());
 }
 
 /// A log that loses a request doesn't hang the install.
@@ -375,7 +379,6 @@ fn a_dropped_request_is_an_error() {
     assert_eq!(receiver.dir().pending_installs().unwrap(), [G]);
 }
 
-/// The state part reads back as the rows that were in the view, even on the real disk.
 #[test]
 fn works_on_the_real_disk() {
     let temp = tempfile::tempdir().unwrap();
@@ -413,7 +416,7 @@ proptest! {
         transfer(&sender, &receiver, &meta, max_bytes);
         let path = Path::new("/snapshots/g7.install");
         let file = fleetline_env::Disk::open(&receiver.disk, path, fleetline_env::OpenMode::Read).unwrap();
-        let reader = SnapshotReader::verified(path, &file, Part::Whole).unwrap();
+        let reader = SnapshotReader::verified(path, &file).unwrap();
         prop_assert_eq!(reader.meta(), &meta);
         receiver.install().unwrap();
         prop_assert_eq!(receiver.contents(), expected);
