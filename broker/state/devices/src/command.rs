@@ -621,32 +621,6 @@ impl Op {
         }
     }
 
-    fn leave_out_level_2(&mut self) {
-        match self {
-            Op::OpenSession(open) => open.expiry_secs = 0,
-            Op::CloseSession(close) => close.expiry_secs = None,
-            Op::Bulk(bulk) => bulk.leave_out_level_2(),
-            _ => {}
-        }
-    }
-
-    fn leave_out_level_4(&mut self) {
-        match self {
-            Op::PutDevice(put) => {
-                (put.keeps_status, put.keeps_auth, put.partial, put.auth_version) = (false, false, None, 0);
-            }
-            Op::ImportDevice(import) => import.put.partial = None,
-            Op::OpenSession(open) => {
-                (open.credential, open.address, open.unreachable_nodes) = (0, String::new(), Vec::new());
-            }
-            Op::CloseSession(close) => close.reason = 0,
-            Op::Bulk(Bulk { ops }) | Op::GuardedBulk(GuardedBulk { ops, .. }) => {
-                ops.iter_mut().filter_map(|item| item.op.as_mut()).for_each(Op::leave_out_level_4);
-            }
-            _ => {}
-        }
-    }
-
     /// The identity that gets a result when a job makes this change.
     pub(crate) fn job_key(&self) -> Option<&DeviceKey> {
         match self {
@@ -666,10 +640,6 @@ impl Bulk {
     /// The lowest feature level that knows all of its changes.
     pub fn level(&self) -> u32 {
         self.ops.iter().filter_map(|item| item.op.as_ref()).map(Op::level).max().unwrap_or(1)
-    }
-
-    pub(crate) fn leave_out_level_2(&mut self) {
-        self.ops.iter_mut().filter_map(|item| item.op.as_mut()).for_each(Op::leave_out_level_2);
     }
 }
 
@@ -704,34 +674,9 @@ impl DeviceCommand {
         DeviceCommand { now_ms: 0, op: Some(op) }
     }
 
-    /// The feature level that knows all of its fields.
+    /// The lowest feature level that knows all of its fields.
     pub fn level(&self) -> u32 {
         self.op.as_ref().map_or(1, Op::level)
-    }
-
-    /// Clears the fields that level 1 does not support. At level 1, sessions never expire.
-    pub fn leave_out_level_2(&mut self) {
-        self.op.iter_mut().for_each(Op::leave_out_level_2);
-    }
-
-    /// Clears the optional fields of level 4. Without them, an update replaces all fields of an identity, any change of
-    /// credentials ends its session, and a session has no address and no disconnect reason.
-    pub fn leave_out_level_4(&mut self) {
-        self.op.iter_mut().for_each(Op::leave_out_level_4);
-    }
-
-    /// Prepares the command for a partition at this feature level, before a proposal.
-    ///
-    /// # Errors
-    /// The level doesn't have one of its operations.
-    pub fn fit_level(&mut self, level: u32) -> Result<(), DeviceError> {
-        if level == 1 {
-            self.leave_out_level_2();
-        }
-        if !Feature::UniqueEtags.is_enabled_at(level) {
-            self.leave_out_level_4();
-        }
-        check_level(self.level(), level)
     }
 
     /// The stored form: head and body of an entry.
@@ -783,7 +728,6 @@ impl DeviceCommand {
         if partition.number_of_topics().is_none() {
             return self.check();
         }
-        // Below feature level 4, apply refuses a long name.
         let document_name_max = crate::level_limits::TOPIC_DOCUMENT_NAME_MAX;
         self.check_by(&DeviceLimits {
             document_bytes_max: 1 << 20,

@@ -6,9 +6,6 @@ use thiserror::Error;
 
 use crate::command::{DeviceReply, ErrorReply};
 
-/// The words by which a provisioning hub of release 0.4.0 tells [`DeviceError::Expected`] from [`DeviceError::Departed`].
-pub const EXPECTED_TEXT: &str = "is moving here from another hub";
-
 /// A refusal. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DeviceError {
@@ -87,7 +84,7 @@ pub enum DeviceError {
     )]
     Departed(String),
     /// The device is about to arrive from another hub.
-    #[error("device {0} {text}: change it there, or try again when it has arrived", text = EXPECTED_TEXT)]
+    #[error("device {0} is moving here from another hub: change it there, or try again when it has arrived")]
     Expected(String),
 }
 

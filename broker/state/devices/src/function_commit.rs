@@ -17,7 +17,7 @@ use bytes::Bytes;
 use fleetline_codec::DecodeError;
 use prost::Message;
 
-use crate::command::{Bulk, DeviceCommand, DeviceReply, Op, check_level};
+use crate::command::{Bulk, DeviceCommand, DeviceReply, Op};
 use crate::error::DeviceError;
 use crate::level_limits;
 use crate::strict_decode;
@@ -101,17 +101,6 @@ impl Commit {
     /// Its changes as a command.
     pub fn command(&self) -> DeviceCommand {
         DeviceCommand { now_ms: self.now_ms, op: Some(Op::Bulk(self.changes.clone())) }
-    }
-
-    /// Prepares the commit for a partition at this feature level, before a proposal.
-    ///
-    /// # Errors
-    /// The level doesn't have one of its changes.
-    pub fn fit_level(&mut self, level: u32) -> Result<(), DeviceError> {
-        if level == 1 {
-            self.changes.leave_out_level_2();
-        }
-        check_level(self.changes.level(), level)
     }
 
     /// Checks bounds that don't depend on state.

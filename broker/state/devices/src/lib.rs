@@ -20,7 +20,6 @@
 pub mod after_restore;
 mod apply;
 mod command;
-mod compat;
 mod credential_check;
 mod credential_documents;
 mod credential_slots;
@@ -59,7 +58,7 @@ pub use disk_reserve::Urgency;
 pub use document::{Emit, PutDocument};
 pub use edge_scopes::{normalize_scopes, scope_owner};
 pub use effect::{Discard, Effect, Wake};
-pub use error::{DeviceError, EXPECTED_TEXT};
+pub use error::DeviceError;
 pub use fence_numbers::missed as missed_fences;
 pub use function_commit::{COMMIT_HEAD_KIND, Commit, CommitReply};
 pub use guarded_append::GuardedAppend;
@@ -73,13 +72,6 @@ pub use responses::Answers;
 pub use rows::*;
 pub use short_keys::ShortKeys;
 pub use state::DeviceState;
-
-// Module names of earlier releases.
-#[doc(hidden)]
-pub use after_restore as renewal;
-
-#[doc(hidden)]
-pub use compat::{FLEET_LEVEL, limits, said_scopes};
 
 /// Endpoint bits of records.
 pub mod endpoints {

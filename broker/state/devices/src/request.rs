@@ -41,7 +41,7 @@ pub enum Shown {
     /// The gateway has checked a policy's token, or a service acts.
     #[prost(bool, tag = "3")]
     Policy(bool),
-    /// An IoT Edge gateway connects for the identity. From feature level 4 on.
+    /// An IoT Edge gateway connects for the identity.
     #[prost(message, tag = "4")]
     Gateway(GatewayProof),
 }
@@ -166,7 +166,7 @@ pub struct AskDocuments {
     #[prost(uint32, tag = "4")]
     pub limit: u32,
     /// The leader doesn't confirm its leadership with the followers, so the answer may be stale, and an idle partition stays
-    /// quiescent. Release 0.3.0 ignores this together with `all`.
+    /// quiescent.
     #[prost(bool, tag = "5")]
     pub lately: bool,
 }
@@ -257,13 +257,13 @@ pub enum Request {
     /// each record, with the number 1 for the duplicates.
     #[prost(message, tag = "13")]
     PublishOnce(PublishOnce),
-    /// Answered by `found`. From feature level 3 on.
+    /// Answered by `found`.
     #[prost(message, tag = "14")]
     Search(Search),
-    /// Answered by `fleet`. From feature level 3 on.
+    /// Answered by `fleet`.
     #[prost(message, tag = "15")]
     Fleet(FleetAsk),
-    /// Answered by `reply`, which has the guard's new version or its refusal. From feature level 3 on.
+    /// Answered by `reply`, which has the guard's new version or its refusal.
     #[prost(message, tag = "16")]
     GuardedAppend(crate::GuardedAppend),
 }
@@ -382,7 +382,7 @@ pub struct DeviceAnswer {
     /// Indexes, counts, job results or assigned identities.
     #[prost(message, optional, tag = "15")]
     pub fleet: Option<FleetAnswer>,
-    /// Why `Get` has found no identity, if its device is moving between hubs. From feature level 4 on.
+    /// Why `Get` has found no identity, if its device is moving between hubs.
     #[prost(message, optional, tag = "16")]
     pub moving: Option<ErrorReply>,
 }

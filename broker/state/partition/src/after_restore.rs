@@ -6,14 +6,12 @@
 
 mod shifts;
 
-use bytes::Bytes;
-use fleetline_codec::DecodeError;
 use fleetline_devices::OUTBOX_PRODUCER;
 use fleetline_devices::after_restore::{Renewal, Wishes, raise_versions};
 use fleetline_runs::reset_claim;
-use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
+use fleetline_state::{StateBatch, StateError, StateStore};
 use fleetline_streams::after_restore::{MovingRecords, Shift, move_stream};
-use fleetline_types::{GroupId, Offset, PartitionId, ProducerId};
+use fleetline_types::{GroupId, Offset, PartitionId};
 
 pub use self::shifts::Shifts;
 
@@ -60,11 +58,10 @@ impl PartitionRenewal {
         &mut self,
         store: &dyn StateStore,
         shifts: &mut Shifts,
-        cluster_level: u32,
         committed: Offset,
         now_ms: u64,
     ) -> Result<(), StateError> {
-        let moving = MovingRecords::find(store, self.partition, cluster_level, committed)?;
+        let moving = MovingRecords::find(store, self.partition, committed)?;
         self.in_place(store, shifts.choose(self.partition, &moving, now_ms))
     }
 
@@ -76,33 +73,6 @@ impl PartitionRenewal {
         move_stream(store, self.partition, shift, |producer| producer.0 == OUTBOX_PRODUCER)?;
         release_runs(store, self.partition)?;
         self.devices.in_place(store)
-    }
-
-    /// Like [`PartitionRenewal::in_place`] for rows that aren't stored yet, with a fixed step for offsets.
-    /// Writes what becomes of these rows. They come in order, and at the end none, when `store` has all that was written.
-    ///
-    /// # Errors
-    /// When a row can't be read.
-    pub fn rows(
-        &mut self,
-        rows: Vec<(KeyKind, Bytes, Bytes)>,
-        store: &dyn StateStore,
-        out: &mut StateBatch,
-    ) -> Result<(), StateError> {
-        if rows.is_empty() {
-            reset_claim(store, self.partition, out)?;
-            return self.devices.end(store, out);
-        }
-        for (kind, key, row) in rows {
-            let malformed =
-                |error: DecodeError| StateError::Malformed { kind: kind as u8, reason: error.to_string() };
-            let renewed =
-                fleetline_streams::after_restore::renew(kind, &key, &row, ProducerId(OUTBOX_PRODUCER));
-            if let Some((key, row)) = renewed.map_err(malformed)? {
-                self.devices.row(kind, key, row, out)?;
-            }
-        }
-        Ok(())
     }
 
     /// Commands that were dropped.

@@ -22,7 +22,7 @@ use fleetline_native::model::StoredBatch;
 use fleetline_raft_group::Command;
 use fleetline_streams::{CompactStep, Head, RowChanges, STEP_RECORDS_MAX, StreamCommand, StreamQuery};
 use fleetline_types::streams::Compaction;
-use fleetline_types::{Feature, LogIndex, Offset, Term};
+use fleetline_types::{LogIndex, Offset, Term};
 use parking_lot::Mutex;
 
 pub use self::policy::CompactionPolicy;
@@ -103,9 +103,7 @@ impl Compactor {
         };
         let holds_log = policy.compaction.is_some() && self.holds_expired_entries(policy.retention);
         let term = partition.group().status().term;
-        if !partition.group().is_leader()
-            || !Feature::Compaction.is_enabled_at(partition.query().level().map_err(state_error)?)
-        {
+        if !partition.group().is_leader() {
             return Ok(false);
         }
 

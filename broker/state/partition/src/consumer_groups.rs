@@ -106,8 +106,7 @@ impl Partition {
         Ok((used, StreamLimits::default().groups_max))
     }
 
-    /// Refuses a new group whose claim this partition would refuse. Clients of 0.3.0 report the error of their first join,
-    /// but not the error of a claim.
+    /// Refuses a new group whose claim this partition would refuse. The client then learns the reason when it joins.
     fn check_room_for(&self, group: &str) -> Result<(), HubError> {
         let plain = split_group(group).map_or(group, |(_, plain)| plain);
         let query = self.query();
@@ -132,7 +131,7 @@ impl Partition {
     ) -> Result<GroupAssignment, HubError> {
         if self.check_room_for(group).is_err() {
             // A refusal is final, so it must not come from rows that are out of date.
-            self.barrier().await?;
+            self.read_barrier().await?;
             self.check_room_for(group)?;
         }
         let command = joining(group, member, client_name, session_timeout);
@@ -166,7 +165,7 @@ impl Partition {
             self.heard(group, member);
             return Ok(assigned(assignment));
         }
-        self.barrier().await?;
+        self.read_barrier().await?;
         let ask = |state: &ConsumerGroup| state.assignment(member);
         let assignment = match self.known_groups().1 {
             Some(groups) => groups.get(group).map(ask),
@@ -223,7 +222,7 @@ impl Partition {
     /// # Errors
     /// `NotLeader`, `NotFound`.
     pub async fn group_describe(&self, group: &str) -> Result<GroupDescription, HubError> {
-        self.barrier().await?;
+        self.read_barrier().await?;
         described(self.query(), group)
     }
 
@@ -265,7 +264,7 @@ impl Partition {
     /// # Errors
     /// `NotLeader`.
     pub async fn checkpoint_read(&self, group: &str) -> Result<CheckpointInfo, HubError> {
-        self.barrier().await?;
+        self.read_barrier().await?;
         self.query().checkpoint(group).map(claimed).map_err(state_error)
     }
 }

@@ -23,11 +23,6 @@ impl Partition {
     /// proposed. A refusal by the state, or of a new key that is too short, is in the reply.
     pub async fn change_devices(&self, command: DeviceCommand) -> Result<DeviceReply, HubError> {
         let mut command = DeviceCommand { now_ms: self.parts.clock.wall().0, ..command };
-        if command.level() > 1
-            && let Err(error) = command.fit_level(self.query().level().map_err(state_error)?)
-        {
-            return Ok(error.reply());
-        }
         if let Err(error) = command.check_for(self.id()) {
             return Ok(error.reply());
         }
@@ -53,8 +48,8 @@ impl Partition {
         DeviceReply::decode(reply.as_ref()).map_err(|error| HubError::Internal(error.to_string()))
     }
 
-    /// If `command` has locked a message for a deleted identity of the same name, the command that rejects that message. Apply
-    /// can't skip such a message, because replicas of release 0.3.0 must lock the same one.
+    /// If `command` has locked a message for a deleted identity of the same name, the command that rejects that message. Only a
+    /// deletion below feature level 4 has left such messages.
     fn rejection_of_inherited(
         &self,
         command: &DeviceCommand,
@@ -82,7 +77,7 @@ impl Partition {
             return Ok(found);
         }
         // A refusal is final, so it must not come from rows that are out of date.
-        self.barrier().await?;
+        self.read_barrier().await?;
         ShortKeys::find(command, self.devices()).map_err(state_error)
     }
 
@@ -110,11 +105,7 @@ impl Partition {
     /// if a record was already committed. Nothing is changed in these cases. After the proposal the outcome can be
     /// `Unknown`; read the checkpoint to resolve it.
     pub async fn commit(&self, commit: Commit) -> Result<DeviceReply, HubError> {
-        let mut commit = Commit { now_ms: self.parts.clock.wall().0, ..commit };
-        if commit.changes.level() > 1 {
-            let level = self.query().level().map_err(state_error)?;
-            commit.fit_level(level).map_err(|error| HubError::Invalid(error.to_string()))?;
-        }
+        let commit = Commit { now_ms: self.parts.clock.wall().0, ..commit };
         commit.check().map_err(|error| HubError::Invalid(error.to_string()))?;
         let (head, body) = commit.encode_entry();
         self.parts.log.admit(body.len() as u64).map_err(log_error)?;
@@ -125,14 +116,6 @@ impl Partition {
             StreamReply::Refused(error) => Err(stream_error(error)),
             _ => Ok(reply.changes.unwrap_or_default()),
         }
-    }
-
-    /// Waits until everything committed before the call is applied here. Leader only.
-    ///
-    /// # Errors
-    /// `NotLeader`, or no quorum.
-    pub async fn read_barrier(&self) -> Result<(), HubError> {
-        self.barrier().await
     }
 
     /// Reads of the devices, as of the last round.

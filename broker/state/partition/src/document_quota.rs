@@ -24,7 +24,7 @@ use fleetline_state::{KeyKind, StateBatch, StateError};
 use fleetline_topics::Message;
 use fleetline_topics::message::{self, ONCE, RETAINED};
 use fleetline_topics::quota::{EXPIRES, RetainedLimits, USAGE, Usage, expiry_name, parse_expiry_name};
-use fleetline_types::{Feature, LogId, PartitionId};
+use fleetline_types::{LogId, PartitionId};
 
 use crate::backlogs;
 use crate::partition::{Partition, state_error};
@@ -385,15 +385,12 @@ impl Quota {
 }
 
 impl Partition {
-    /// The limits and counters of a partition of topics, as of the last round. `None` for other partitions, and before feature
-    /// level 3.
+    /// The limits and counters of a partition of topics, as of the last round. `None` for other partitions.
     ///
     /// # Errors
     /// When rows can't be read.
     pub fn retained_usage(&self) -> Result<Option<Usage>, HubError> {
-        if self.id().number_of_topics().is_none()
-            || !Feature::TopicQuotas.is_enabled_at(self.query().level().map_err(state_error)?)
-        {
+        if self.id().number_of_topics().is_none() {
             return Ok(None);
         }
         let row = self.devices().document(USAGE).map_err(state_error)?;

@@ -5,14 +5,29 @@
 //! raises the cluster's level once every node supports it. Each partition's leader then proposes
 //! `StreamCommand::RaiseLevel`. Apply never reads the control group's state.
 //!
+//! A new partition starts at level 1, and a partition of an older hub may be below [`LEVEL_MIN`] too. So every proposal first
+//! passes [`Partition::reach_floor`]. Reads don't, because they give the same answers before and after a rise.
+//!
+//! Invariants:
+//! 1. No entry except a rise is proposed until the partition is at [`LEVEL_MIN`] or higher.
+//! 2. Proposals that wait for that rise keep their order, and later proposals don't overtake them.
+//! 3. A partition is never above its cluster. For this, a node proposes nothing while the cluster is below [`LEVEL_MIN`].
+//! 4. A full disk doesn't refuse a rise, because the partition could then not even trim.
+//!
 //! A replica that meets a level that its release does not support stops, and reports that it must be upgraded.
 //!
 //! Not here: the list of levels and their features (`protocol/types/src/feature_level.rs`).
 
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+
+use bytes::Bytes;
 use fleetline_devices::DeviceLimits;
 use fleetline_native::HubError;
+use fleetline_raft_group::{Command, ProposeError};
 use fleetline_streams::{StreamCommand, StreamLimits};
-use fleetline_types::FEATURE_LEVEL;
+use fleetline_types::{FEATURE_LEVEL, LEVEL_MIN};
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::task::coop::unconstrained;
 
 use crate::partition::{Partition, state_error};
 
@@ -34,17 +49,75 @@ impl Default for Levels {
     }
 }
 
+/// The level that a partition is known to have, and the queue of the proposals that wait for [`LEVEL_MIN`].
+#[derive(Default)]
+pub(crate) struct LevelGuard {
+    /// The partition has at least this level. A level never falls, so the value can't become wrong.
+    reached: AtomicU32,
+    /// The number of [`Turn`]s.
+    waiting: AtomicUsize,
+    /// Grants its lock in the order of arrival.
+    queue: Mutex<()>,
+}
+
+impl LevelGuard {
+    /// Whether a proposal needs no [`Turn`].
+    pub(crate) fn is_open(&self) -> bool {
+        self.reached.load(Ordering::Acquire) >= LEVEL_MIN && self.waiting.load(Ordering::Acquire) == 0
+    }
+}
+
+/// A proposal's place in the queue. Drop it when the group has the proposal.
+pub(crate) struct Turn<'a> {
+    guard: &'a LevelGuard,
+    _first: Option<MutexGuard<'a, ()>>,
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.guard.waiting.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
 impl Partition {
-    /// On the leader: brings the partition to the cluster's feature level, if it is below.
+    /// On the leader: brings the partition to the cluster's feature level, if it is below. Call it before a proposal that needs a
+    /// level above [`LEVEL_MIN`]. Does nothing while the cluster is below [`LEVEL_MIN`].
     ///
     /// # Errors
-    /// Those of a proposal.
+    /// `NotLeader` and `Unavailable`. The call can always be repeated.
     pub async fn follow_level(&self, cluster: u32) -> Result<(), HubError> {
-        // A new partition begins at level 1, so there is nothing to read as long as the cluster is there.
-        if cluster <= 1 || self.query().level().map_err(state_error)? >= cluster {
+        if cluster < LEVEL_MIN { Ok(()) } else { self.raise_level(cluster).await }
+    }
+
+    /// Waits for all earlier proposals in the queue, and until the partition is at [`LEVEL_MIN`].
+    pub(crate) async fn reach_floor(&self) -> Result<Turn<'_>, HubError> {
+        let guard = &self.level;
+        guard.waiting.fetch_add(1, Ordering::AcqRel);
+        let mut turn = Turn { guard, _first: None };
+        // Tokio could otherwise make the task yield before it has joined the queue.
+        turn._first = Some(unconstrained(guard.queue.lock()).await);
+        self.raise_level(LEVEL_MIN).await?;
+        Ok(turn)
+    }
+
+    async fn raise_level(&self, to: u32) -> Result<(), HubError> {
+        let reached = &self.level.reached;
+        if reached.load(Ordering::Acquire) >= to {
             return Ok(());
         }
-        tracing::debug!(partition = %self.id(), level = cluster, "raising the feature level");
-        self.command(&StreamCommand::RaiseLevel { to: cluster }).await.map(drop)
+        if self.query().level().map_err(state_error)? < to {
+            tracing::debug!(partition = %self.id(), level = to, "raising the feature level");
+            let rise = Command { head: StreamCommand::RaiseLevel { to }.encode(), body: Bytes::new() };
+            // Any reply will do: apply refuses a rise only if the level is already higher.
+            self.parts.group.propose(rise).await.map_err(|error| match error {
+                // The caller has proposed nothing of its own, so its outcome is known.
+                ProposeError::Unknown { reason, .. } => {
+                    HubError::Unavailable(format!("partition {} ({reason})", self.id().0))
+                }
+                error => self.propose_error(error),
+            })?;
+        }
+        reached.fetch_max(to, Ordering::AcqRel);
+        Ok(())
     }
 }

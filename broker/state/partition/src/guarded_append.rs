@@ -5,11 +5,11 @@ use fleetline_devices::{DeviceReply, GuardedAppend};
 use fleetline_native::HubError;
 use fleetline_raft_group::{Command, MachineError};
 use fleetline_streams::{StreamCommand, StreamState};
-use fleetline_types::{Feature, PartitionId, TimestampMs, mutant};
+use fleetline_types::{PartitionId, TimestampMs, mutant};
 use prost::Message;
 
 use crate::document_quota::{Documents, Quota};
-use crate::partition::{Partition, log_error, state_error};
+use crate::partition::{Partition, log_error};
 use crate::time::stamp;
 use crate::topics;
 
@@ -41,17 +41,12 @@ pub(crate) fn apply(
     Ok(reply)
 }
 
-/// Checks a guarded append for a partition at this feature level, and returns its entry.
+/// Checks a guarded append, and returns its entry.
 ///
 /// # Errors
-/// `Invalid` for a malformed request, and `Unavailable` while the level is too low.
-pub fn guarded_entry(append: GuardedAppend, level: u32) -> Result<Command, HubError> {
+/// `Invalid` for a malformed request.
+pub fn guarded_entry(append: GuardedAppend) -> Result<Command, HubError> {
     append.check().map_err(|error| HubError::Invalid(error.to_string()))?;
-    if !Feature::GuardedAppend.is_enabled_at(level) {
-        return Err(HubError::Unavailable(
-            "this partition, whose feature level has not been raised yet,".to_owned(),
-        ));
-    }
     let (head, body) = append.into_entry();
     Ok(Command { head, body })
 }
@@ -64,8 +59,7 @@ impl Partition {
     pub async fn append_guarded(&self, append: GuardedAppend) -> Result<DeviceReply, HubError> {
         self.parts.log.admit(append.batch.len() as u64).map_err(log_error)?;
         let now_ms = stamp(self.parts.clock.as_ref(), self.head().last_enqueued).await.0;
-        let level = self.query().level().map_err(state_error)?;
-        let entry = guarded_entry(GuardedAppend { now_ms, ..append }, level)?;
+        let entry = guarded_entry(GuardedAppend { now_ms, ..append })?;
         let reply = self.propose_entry(entry).await?;
         DeviceReply::decode(reply.as_ref()).map_err(|error| HubError::Internal(error.to_string()))
     }

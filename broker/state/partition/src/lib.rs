@@ -20,7 +20,6 @@
 mod after_restore;
 mod backlogs;
 mod compaction;
-mod compat;
 mod consumer_groups;
 mod devices;
 mod document_quota;
@@ -62,9 +61,6 @@ pub use retention_policy::RetentionPolicy;
 pub use salvage::{Replayed, Salvage};
 pub use time::HubTime;
 pub use workflow_runs::{run_entry, run_result};
-
-#[doc(hidden)]
-pub use compat::FEATURE_LEVEL;
 
 #[cfg(test)]
 extern crate self as fleetline_partition;

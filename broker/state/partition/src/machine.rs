@@ -277,7 +277,7 @@ impl PartitionMachine {
             |error: &dyn std::fmt::Display| MachineError::UnknownEntry { id, reason: error.to_string() };
         let commit = Commit::decode_entry(&command.head, &command.body).map_err(|error| unknown(&error))?;
         let (streams, devices) = self.state();
-        // Earlier releases count all documents against the limit of a commit, even retained messages.
+        // Below that level, all documents count against the limit of a commit, even retained messages.
         let quota = quota.filter(|_| Feature::DocumentRoom.is_enabled_at(streams.level()));
         let first = Offset(commit.first);
         let next = Offset(commit.next);

@@ -1,6 +1,8 @@
 //! The handle of a partition's replica on this node.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,13 +11,14 @@ use fleetline_env::Clock;
 use fleetline_log::{LogError, NodeLog, Purpose};
 use fleetline_native::HubError;
 use fleetline_native::model::{Appended, PartitionInfo};
-use fleetline_raft_group::{Blocking, Command, Group, ProposeError};
+use fleetline_raft_group::{Blocking, Command, Group, ProposeError, Reply};
 use fleetline_state::{StateError, StateStore};
 use fleetline_streams::{ConsumerGroup, Head, StreamCommand, StreamError, StreamQuery, StreamReply};
 use fleetline_types::cause::Cause;
-use fleetline_types::{Feature, Gaps, GroupId, Offset, PartitionId, mutant};
+use fleetline_types::{Gaps, GroupId, Offset, PartitionId, mutant};
 use parking_lot::Mutex;
 
+use crate::feature_level::LevelGuard;
 use crate::log_retention::LogRetention;
 use crate::member_liveness::Liveness;
 use crate::published::Published;
@@ -51,6 +54,7 @@ pub struct PartitionParts {
 #[debug("Partition({})", parts.partition)]
 pub struct Partition {
     pub(crate) parts: PartitionParts,
+    pub(crate) level: LevelGuard,
     pub(crate) liveness: Mutex<Liveness>,
     pub(crate) repairs: Arc<Repairs>,
     pub(crate) ages: Mutex<Ages>,
@@ -63,6 +67,7 @@ impl Partition {
     pub fn new(parts: PartitionParts) -> Arc<Partition> {
         Arc::new(Partition {
             parts,
+            level: LevelGuard::default(),
             liveness: Mutex::default(),
             repairs: Arc::default(),
             ages: Mutex::default(),
@@ -119,12 +124,11 @@ impl Partition {
     /// `NotLeader`, `Fenced`, `OutOfSequence`; `Unknown` once it was proposed.
     pub async fn append(&self, batch: Bytes) -> Result<Appended, HubError> {
         BatchHeader::verify(&batch).map_err(|error| HubError::Invalid(error.to_string()))?;
-        self.check_topic_lengths(&batch)?;
         self.parts.log.admit(batch.len() as u64).map_err(log_error)?;
         let time = stamp(self.parts.clock.as_ref(), self.head().last_enqueued).await;
         let head = StreamCommand::Append { time }.encode();
-        let reply = self.parts.group.propose_records(Command { head, body: batch }).await;
-        match accepted(&reply.map_err(|error| self.propose_error(error))?.0)? {
+        let command = Command { head, body: batch };
+        match accepted(&self.submit(|| self.parts.group.propose_records(command)).await?)? {
             StreamReply::Appended { base_offset, enqueued, duplicate } => {
                 Ok(Appended { base_offset, enqueued, duplicate })
             }
@@ -132,8 +136,7 @@ impl Partition {
         }
     }
 
-    /// On the leader: makes a partition that has never had a record leave a gap up to `first`. The cluster must have
-    /// [`Feature::StableOffsets`].
+    /// On the leader: makes a partition that has never had a record leave a gap up to `first`.
     ///
     /// # Errors
     /// Those of a proposal.
@@ -141,7 +144,6 @@ impl Partition {
         if self.head().next > Offset(0) || self.gaps().skip(Offset(0)) >= first {
             return Ok(());
         }
-        self.follow_level(Feature::StableOffsets.level()).await?;
         self.command(&StreamCommand::StartAt { first }).await.map(drop)
     }
 
@@ -157,8 +159,24 @@ impl Partition {
     }
 
     pub(crate) async fn propose_entry(&self, command: Command) -> Result<Bytes, HubError> {
-        let reply = self.parts.group.propose(command).await;
-        reply.map(|reply| reply.0).map_err(|error| self.propose_error(error))
+        self.submit(|| self.parts.group.propose(command)).await
+    }
+
+    /// Makes a proposal once the partition is at the lowest supported level. All proposals except rises take this path.
+    async fn submit<F>(&self, propose: impl FnOnce() -> F) -> Result<Bytes, HubError>
+    where
+        F: Future<Output = Result<Reply, ProposeError>>,
+    {
+        // Boxed, because only the first proposals need it.
+        let mut turn = if self.level.is_open() { None } else { Some(Box::pin(self.reach_floor()).await?) };
+        let mut proposal = pin!(propose());
+        let reply = poll_fn(|context| {
+            // The first poll gives the proposal its place in the group's order.
+            let reply = proposal.as_mut().poll(context);
+            drop(turn.take());
+            reply
+        });
+        reply.await.map(|reply| reply.0).map_err(|error| self.propose_error(error))
     }
 
     pub(crate) async fn propose(&self, command: Command) -> Result<StreamReply, HubError> {
@@ -169,7 +187,7 @@ impl Partition {
     ///
     /// # Errors
     /// `NotLeader` on a follower; `Unavailable` when no majority answers.
-    pub async fn barrier(&self) -> Result<(), HubError> {
+    pub async fn read_barrier(&self) -> Result<(), HubError> {
         if mutant("any replica answers as if it led") {
             return Ok(());
         }

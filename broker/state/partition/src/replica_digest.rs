@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use fleetline_native::HubError;
 use fleetline_state::{KeyKind, StateError, StateSnapshot};
 use fleetline_streams::StreamCommand;
-use fleetline_types::{Feature, LogId};
+use fleetline_types::LogId;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 
@@ -69,14 +69,11 @@ fn add(digest: &mut Context, rows: &mut dyn StateSnapshot) -> Result<bool, State
 }
 
 impl Partition {
-    /// On the leader: writes a mark into the log. Gives its place, or `None` when the replicas don't know marks yet.
+    /// On the leader: writes a mark into the log. Returns its place, or `None` if this replica could not keep a view of its rows.
     ///
     /// # Errors
     /// Those of a proposal.
     pub async fn mark(&self) -> Result<Option<LogId>, HubError> {
-        if !Feature::ReplicaMarks.is_enabled_at(self.query().level().map_err(state_error)?) {
-            return Ok(None);
-        }
         self.command(&StreamCommand::Mark).await?;
         Ok(self.parts.published.marks.last())
     }

@@ -96,7 +96,7 @@ impl Partition {
     /// # Errors
     /// `OffsetBeyondEnd`, and those of a proposal.
     pub async fn delete_records(&self, before: Option<Offset>) -> Result<Offset, HubError> {
-        self.barrier().await?;
+        self.read_barrier().await?;
         let start = start_after_deletion(&self.head(), &self.gaps(), before)?;
         for _ in 0..DELETE_ATTEMPTS {
             let head = self.head();

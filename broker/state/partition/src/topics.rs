@@ -24,7 +24,7 @@ use fleetline_types::{Feature, Offset, PartitionId, TimestampMs, mutant, situati
 use prost::Message;
 
 use crate::document_quota::{Documents, Purpose, Quota};
-use crate::partition::{Partition, log_error, state_error};
+use crate::partition::{Partition, log_error};
 
 /// How late a message from an earlier connection can arrive. After that, connection numbers are not compared, because
 /// a restored hub may restart them.
@@ -199,24 +199,6 @@ fn is_late(
 }
 
 impl Partition {
-    /// A partition reaches the cluster's feature level a moment after the cluster. Until then a message with a long topic has to
-    /// wait, because it wouldn't be retained.
-    pub(crate) fn check_topic_lengths(&self, batch: &Bytes) -> Result<(), HubError> {
-        let has_long_topic = self.id().number_of_topics().is_some()
-            && BatchReader::new(batch.clone())
-                .is_ok_and(|records| records.longest_key() > message::TOPIC_BYTES_MAX);
-        if has_long_topic { self.require(Feature::LongMqttTopics) } else { Ok(()) }
-    }
-
-    fn require(&self, feature: Feature) -> Result<(), HubError> {
-        if !feature.is_enabled_at(self.query().level().map_err(state_error)?) {
-            return Err(HubError::Unavailable(
-                "this partition, whose feature level has not been raised yet,".to_owned(),
-            ));
-        }
-        Ok(())
-    }
-
     /// Stores a batch with a name for each record, unless one was stored before: then there is a reply for each, whose
     /// number is 1 if it was.
     ///
@@ -231,8 +213,6 @@ impl Partition {
         if count != once.names.len() {
             return Err(HubError::Invalid("each record of a deduplicated batch needs a name".to_owned()));
         }
-        self.require(Feature::Topics)?;
-        self.check_topic_lengths(&batch)?;
         self.parts.log.admit(batch.len() as u64).map_err(log_error)?;
         let head = Once { now_ms: self.parts.clock.wall().0, ..once }.encode_head();
         let reply = self.propose_entry(Command { head, body: batch }).await?;

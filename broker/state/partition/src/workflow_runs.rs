@@ -63,18 +63,12 @@ pub(crate) fn apply(
     Ok(runs.apply(commit, accepted, changed, documents.out)?.into())
 }
 
-/// Checks a commit for a partition at this feature level, and returns its entry with the time `now_ms`.
+/// Checks a commit, and returns its entry with the time `now_ms`.
 ///
 /// # Errors
-/// `Invalid` for a commit that exceeds a limit, and `Unavailable` while the level is too low.
-pub fn run_entry(commit: &RunCommit, level: u32, now_ms: u64) -> Result<Command, HubError> {
+/// `Invalid` for a commit that exceeds a limit.
+pub fn run_entry(commit: &RunCommit, now_ms: u64) -> Result<Command, HubError> {
     commit.check().map_err(|error| HubError::Invalid(error.to_string()))?;
-    if !Feature::Workflows.is_enabled_at(level) {
-        return Err(HubError::Unavailable(format!(
-            "this partition, which needs feature level {needed} for workflows,",
-            needed = Feature::Workflows.level()
-        )));
-    }
     let (head, body) = commit.encode_entry(now_ms);
     Ok(Command { head, body })
 }
@@ -120,8 +114,7 @@ impl Partition {
     /// # Errors
     /// Those of [`run_entry`] and [`run_result`]; `NotLeader`, `DiskFull`, `Busy`; `Unknown` once it was proposed.
     pub async fn commit_runs(&self, commit: &RunCommit) -> Result<Committed, HubError> {
-        let level = self.query().level().map_err(state_error)?;
-        let entry = run_entry(commit, level, self.parts.clock.wall().0)?;
+        let entry = run_entry(commit, self.parts.clock.wall().0)?;
         admit(self.parts.log.as_ref(), commit, entry.body.len() as u64).map_err(log_error)?;
         run_result(commit, &self.propose_entry(entry).await?)
     }
@@ -134,7 +127,7 @@ impl Partition {
         let unknown = || HubError::Invalid("the question about runs is from a later release".to_owned());
         let question = request.question.ok_or_else(unknown)?;
         if !request.local {
-            self.barrier().await?;
+            self.read_barrier().await?;
         }
         let is_short = matches!(question, Question::Head(_) | Question::Key(_));
         let read = move |store: &dyn StateStore, partition| {

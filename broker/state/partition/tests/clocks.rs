@@ -1,5 +1,5 @@
-//! A partition on one node. Its clock is wrong: nothing is deleted, and stamps come back. Its feature level rises: what
-//! an earlier release doesn't read is written only then. Retention counts entries that hold no records.
+//! A partition on one node. Its clock is wrong: nothing is deleted, and stamps come back. Retention counts
+//! entries that hold no records.
 
 mod compaction;
 
@@ -233,9 +233,9 @@ async fn stamps_come_back() {
     assert_eq!(world.append().await.enqueued.0, world.right_ms());
 }
 
-/// How long a session is kept is a field that release 0.1.0 doesn't know: until the level has risen, it is for ever.
+/// A new partition is at level 1, where sessions never expire. The first proposal raises it.
 #[tokio::test(start_paused = true)]
-async fn sessions_expire_from_level_2_on() {
+async fn sessions_of_a_new_partition_expire() {
     let world = World::new().await;
     let key = || DeviceKey::device("d");
     let change = async |op| -> DeviceReply {
@@ -247,21 +247,18 @@ async fn sessions_expire_from_level_2_on() {
     let auth_version = change(Op::PutDevice(put)).await.device.unwrap().auth_version;
     let place = ConnectionPlace { node: 1, incarnation: 1, connection: 1 };
     let opening = OpenSession { key: key(), auth_version, place, expiry_secs: 60, ..OpenSession::default() };
-    for (level, kept, then) in [(1, 0, 0), (2, 60, 90)] {
-        world.partition().follow_level(level).await.unwrap();
-        let session = change(Op::OpenSession(opening.clone())).await.opened.unwrap().session;
-        assert_eq!(session.expiry_secs, kept);
-        let close = CloseSession {
-            key: key(),
-            epoch: session.epoch,
-            graceful: true,
-            expiry_secs: Some(90),
-            ..CloseSession::default()
-        };
-        change(Op::CloseSession(close)).await;
-        let session = world.partition().devices().session(&key()).unwrap().unwrap();
-        assert_eq!(session.expiry_secs, then, "level {level}");
-    }
+    let session = change(Op::OpenSession(opening.clone())).await.opened.unwrap().session;
+    assert_eq!(session.expiry_secs, 60);
+    let close = CloseSession {
+        key: key(),
+        epoch: session.epoch,
+        graceful: true,
+        expiry_secs: Some(90),
+        ..CloseSession::default()
+    };
+    change(Op::CloseSession(close)).await;
+    let session = world.partition().devices().session(&key()).unwrap().unwrap();
+    assert_eq!(session.expiry_secs, 90);
 }
 
 /// Entries without records go by size and by age, whether or not a record came before them, and their rows stay.
@@ -269,7 +266,6 @@ async fn sessions_expire_from_level_2_on() {
 async fn retention_counts_every_entry() {
     for has_record in [false, true] {
         let mut world = World::new().await;
-        world.partition().follow_level(3).await.unwrap();
         if has_record {
             world.append().await;
         }
@@ -294,20 +290,14 @@ async fn retention_counts_every_entry() {
     }
 }
 
-/// Release 0.2.0 refuses a trim of the newest batch, so that batch stays readable until the level has risen.
 #[tokio::test(start_paused = true)]
-async fn the_newest_batch_goes_from_level_3_on() {
+async fn the_newest_batch_goes_when_its_entry_expires() {
     let world = World::new().await;
     let policy = RetentionPolicy { time: DAY, bytes: 100_000 };
-    world.partition().follow_level(2).await.unwrap();
     for _ in 0..2 {
         world.append().await;
         world.write_documents(30).await;
     }
-    let kept = world.retain(policy).await;
-    assert!((300..=310).contains(&kept), "{kept}");
-    assert_eq!(world.partition().read(Offset(1), 1000, Duration::ZERO).await.unwrap().batches.len(), 1);
-    world.partition().follow_level(3).await.unwrap();
     let kept = world.retain(policy).await;
     assert!(kept <= 110, "{kept}");
     let head = world.partition().head();

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::{
     Bulk, BulkItem, CommandRow, Condition, DeleteDevice, DeviceCommand, DeviceKey, DeviceQuery, DeviceState,
@@ -25,23 +26,28 @@ use fleetline_state::memory::MemState;
 use fleetline_state::{StateBatch, StateStore};
 use fleetline_streams::{StreamCommand, StreamLimits, StreamQuery};
 use fleetline_types::{
-    GroupId, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, ProducerId, Term, TimestampMs,
+    GroupId, LEVEL_MIN, LogId, LogIndex, MemberId, NodeId, Offset, PartitionId, ProducerId, Term, TimestampMs,
 };
 use tokio::time::Instant;
 
 const P: PartitionId = PartitionId(0);
 
-struct Replica {
-    log: Arc<MemLog>,
-    partition: Arc<Partition>,
-    _driver: Arc<Driver>,
+pub(super) struct Replica {
+    pub(super) log: Arc<MemLog>,
+    pub(super) partition: Arc<Partition>,
+    pub(super) driver: Arc<Driver>,
 }
 
-async fn replica(network: &MemNetwork, node: NodeId) -> Replica {
+pub(super) async fn replica(network: &MemNetwork, node: NodeId) -> Replica {
     replica_on(network, node, Arc::new(MemLog::new()), Arc::new(MemState::new())).await
 }
 
-async fn replica_on(network: &MemNetwork, node: NodeId, log: Arc<MemLog>, store: Arc<MemState>) -> Replica {
+pub(super) async fn replica_on(
+    network: &MemNetwork,
+    node: NodeId,
+    log: Arc<MemLog>,
+    store: Arc<MemState>,
+) -> Replica {
     let (own, store): (_, Arc<dyn StateStore>) = (log.clone(), store);
     let log: Arc<dyn NodeLog> = log;
     let config = GroupConfig::default();
@@ -63,7 +69,7 @@ async fn replica_on(network: &MemNetwork, node: NodeId, log: Arc<MemLog>, store:
     let clock = Arc::new(HubTime::of_node(clock, store.as_ref(), 1));
     let blocking = Blocking::Inline;
     let parts = PartitionParts { partition: P, partitions: 1, group, log, store, clock, published, blocking };
-    Replica { log: own, partition: Partition::new(parts), _driver: driver }
+    Replica { log: own, partition: Partition::new(parts), driver }
 }
 
 /// The leader's disk has lost all entries of a long stream. Each is fetched from the other replica when a reader comes
@@ -107,12 +113,11 @@ async fn a_lost_log_is_read_at_a_good_pace() {
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_refuses_turns_but_lets_history_be_deleted() {
     let network = MemNetwork::new(MemOptions::default());
-    let Replica { log, partition, _driver } = replica(&network, NodeId(1)).await;
+    let Replica { log, partition, driver: _driver } = replica(&network, NodeId(1)).await;
     partition.group().initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
     while partition.read_barrier().await.is_err() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    partition.follow_level(3).await.unwrap();
     let claim = RunCommit::claim(Term(1));
     let first = |epoch| RunCommit { epoch, number: 1, ..RunCommit::default() };
     let run = |epoch| {
@@ -132,7 +137,7 @@ async fn a_full_disk_refuses_turns_but_lets_history_be_deleted() {
     assert!(partition.ask_runs(list).await.unwrap().heads.is_empty());
 }
 
-fn batch_of(sequence: u64) -> bytes::Bytes {
+pub(super) fn batch_of(sequence: u64) -> Bytes {
     let mut builder = BatchBuilder::default();
     builder.push(&RecordRef { device: b"d", body: &[sequence as u8], ..RecordRef::default() }).unwrap();
     builder
@@ -140,13 +145,28 @@ fn batch_of(sequence: u64) -> bytes::Bytes {
         .unwrap()
 }
 
-/// Appends the batches 0 to `count` of one producer on the leader. Returns the index of the first batch's entry.
-async fn fill(replicas: &[Replica], count: u64) -> u64 {
+/// Makes the first replica the leader of a new partition, which is at level 1.
+pub(super) async fn elect(replicas: &[Replica]) {
     let voters = (1..=replicas.len() as u64).map(NodeId).collect();
     replicas[0].partition.group().initialize(&voters).await.unwrap();
     while replicas[0].partition.read_barrier().await.is_err() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Proposes an entry without the partition's level guard, as releases before 0.6.0 did.
+pub(super) async fn propose_unguarded(partition: &Partition, (head, body): (Bytes, Bytes)) {
+    partition.group().propose(Command { head, body }).await.unwrap();
+}
+
+pub(super) fn raise(to: u32) -> (Bytes, Bytes) {
+    (StreamCommand::RaiseLevel { to }.encode(), Bytes::new())
+}
+
+/// Appends the batches 0 to `count` of one producer on the leader. Returns the index of the first batch's entry.
+async fn fill(replicas: &[Replica], count: u64) -> u64 {
+    elect(replicas).await;
+    replicas[0].partition.follow_level(LEVEL_MIN).await.unwrap();
     let first = replicas[0].log.state(GroupId::of_partition(P)).last.unwrap().index.0 + 1;
     for sequence in 0..count {
         replicas[0].partition.append(batch_of(sequence)).await.unwrap();
@@ -265,11 +285,7 @@ async fn a_recovery_keeps_the_batches_after_a_damaged_batch() {
         StreamCommand::Checkpoint { group: "g".into(), epoch: 1, next: Offset(3) },
     ];
     for command in commands {
-        partition
-            .group()
-            .propose(Command { head: command.encode(), body: bytes::Bytes::new() })
-            .await
-            .unwrap();
+        partition.group().propose(Command { head: command.encode(), body: Bytes::new() }).await.unwrap();
     }
     let group = GroupId::of_partition(P);
     log.damage(group, LogIndex(first + 1));
@@ -283,7 +299,7 @@ async fn a_recovery_keeps_the_batches_after_a_damaged_batch() {
         partitions: 1,
         last,
         spares: Default::default(),
-        cluster_level: 1,
+        cluster_level: LEVEL_MIN,
     };
     assert_eq!(salvage.apply_intact().unwrap(), Replayed::UpToDamage(Offset(1)));
     for _ in 0..2 {
@@ -305,7 +321,7 @@ async fn an_only_voter_keeps_the_records_before_a_lost_tail() {
     let group = GroupId::of_partition(P);
     let mut ends = Vec::new();
     for sequence in 0..2 {
-        let Replica { partition, _driver: driver, .. } = start().await;
+        let Replica { partition, driver, .. } = start().await;
         if sequence == 0 {
             partition.group().initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
         }
@@ -324,7 +340,7 @@ async fn an_only_voter_keeps_the_records_before_a_lost_tail() {
     assert_eq!(reply.batches[0].batch, batch_of(0));
 }
 
-fn create(device: &str, edge: bool) -> DeviceCommand {
+pub(super) fn create(device: &str, edge: bool) -> DeviceCommand {
     let mut put = PutDevice { key: DeviceKey::device(device), ..PutDevice::default() };
     put.spec.edge = edge;
     DeviceCommand::new(Op::PutDevice(put))
@@ -337,12 +353,17 @@ async fn a_lost_raise_of_the_level_drops_no_events() {
     for (lost, later, events) in [(3, None, 3), (3, Some(4), 3), (2, Some(3), 1)] {
         let network = MemNetwork::new(MemOptions::default());
         let replicas = [replica(&network, NodeId(1)).await];
-        let first = fill(&replicas, 1).await;
+        elect(&replicas).await;
         let Replica { log, partition, .. } = &replicas[0];
-        partition.follow_level(lost).await.unwrap();
-        assert_eq!(partition.change_devices(create("edge", true)).await.unwrap().error, None);
+        propose_unguarded(partition, (StreamCommand::Append { time: TimestampMs(1) }.encode(), batch_of(0)))
+            .await;
+        let first = log.state(GroupId::of_partition(P)).last.unwrap().index.0;
+        propose_unguarded(partition, raise(lost)).await;
+        propose_unguarded(partition, create("edge", true).encode_entry()).await;
         let cluster_level = later.unwrap_or(lost);
-        partition.follow_level(cluster_level).await.unwrap();
+        if let Some(later) = later {
+            propose_unguarded(partition, raise(later)).await;
+        }
         let group = GroupId::of_partition(P);
         log.damage(group, LogIndex(first + 1));
 
@@ -385,10 +406,11 @@ async fn a_new_device_gets_no_message_of_a_deleted_device() {
 
     let network = MemNetwork::new(MemOptions::default());
     let replicas = [replica_on(&network, NodeId(1), Arc::new(MemLog::new()), store).await];
-    fill(&replicas, 0).await;
+    elect(&replicas).await;
     let partition = &replicas[0].partition;
     let delete = Op::DeleteDevice(DeleteDevice { key: key.clone(), condition: Condition::any() });
-    for command in [DeviceCommand::new(delete), create("d", false), send("new")] {
+    propose_unguarded(partition, DeviceCommand::new(delete).encode_entry()).await;
+    for command in [create("d", false), send("new")] {
         assert_eq!(partition.change_devices(command).await.unwrap().error, None);
     }
     assert_eq!(partition.devices().command_count(&key).unwrap(), 3);

@@ -4,4 +4,5 @@
 mod clocks;
 mod commits;
 mod damage;
+mod level_guard;
 mod levels;

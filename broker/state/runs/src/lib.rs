@@ -15,7 +15,6 @@
 
 mod apply;
 mod commit;
-mod compat;
 mod consistency;
 mod id;
 mod keys;
@@ -35,9 +34,6 @@ pub use request::{
     AskDue, AskEnded, AskJournal, AskKey, Due, PAGE_MAX, Question, RunAnswer, RunFilter, RunRequest,
 };
 pub use rows::{EngineRow, ROW_KIND, RunHead, RunStatus, TurnRow, WorkflowRow};
-
-#[doc(hidden)]
-pub use compat::LEVEL;
 
 #[cfg(test)]
 extern crate self as fleetline_runs;

@@ -102,7 +102,7 @@ pub fn move_stream(
     let put = |kind, key: &[u8], row: &[u8], out: &mut StateBatch| {
         let key = Bytes::copy_from_slice(key);
         let row = Bytes::copy_from_slice(row);
-        if let Some((key, row)) = renew_by(movement, kind, &key, &row, &keeps)? {
+        if let Some((key, row)) = renew(movement, kind, &key, &row, &keeps)? {
             out.put(group, kind, key, row);
         }
         Ok::<_, DecodeError>(())
@@ -176,24 +176,7 @@ pub fn rewind_checkpoints(
     store.write(out)
 }
 
-/// Returns the key and value of a row after the stream has moved up by [`STEP`], or `None` to delete the row. Rows of
-/// other kinds are unchanged.
-///
-/// Consumer group members are deleted, but checkpoints are kept. Producers are deleted too, because their sequence
-/// numbers would no longer match. The producer `outbox` is kept, because its events continue.
-///
-/// # Errors
-/// When the row can't be read.
-pub fn renew(
-    kind: KeyKind,
-    key: &Bytes,
-    row: &Bytes,
-    outbox: ProducerId,
-) -> Result<Option<(Bytes, Bytes)>, DecodeError> {
-    renew_by(Movement { step: STEP, gap_start: None }, kind, key, row, &|producer| producer == outbox)
-}
-
-fn renew_by(
+fn renew(
     movement: Movement,
     kind: KeyKind,
     key: &Bytes,
@@ -286,7 +269,7 @@ mod tests {
 
     /// Moves the records from `committed` on, twice, and returns the first offset after the gap.
     fn leave_gap(store: &dyn StateStore, committed: u64, now_ms: u64) -> Offset {
-        let shift = MovingRecords::find(store, P, FEATURE_LEVEL, Offset(committed)).unwrap().shift(now_ms);
+        let shift = MovingRecords::find(store, P, Offset(committed)).unwrap().shift(now_ms);
         (0..2).for_each(|_| move_stream(store, P, shift, |_| true).unwrap());
         shift.to
     }
@@ -372,7 +355,10 @@ mod tests {
         let mut out = StateBatch::default();
         for kind in KeyKind::ALL {
             for (key, row) in before.scan(group, kind, b"", 100).unwrap() {
-                if let Some((key, row)) = renew(kind, &key, &row, ProducerId(8)).unwrap() {
+                let movement = Movement { step: STEP, gap_start: None };
+                if let Some((key, row)) =
+                    renew(movement, kind, &key, &row, &|id| id == ProducerId(8)).unwrap()
+                {
                     out.put(group, kind, key, row);
                 }
             }
@@ -479,10 +465,10 @@ mod tests {
     }
 
     #[test]
-    fn all_records_move_below_level_4_and_in_partitions_of_topics() {
+    fn only_partitions_of_topics_leave_no_gap() {
         let store = MemState::new();
-        for (partition, level) in [(P, 3), (PartitionId::of_topics(0), FEATURE_LEVEL)] {
-            assert!(!MovingRecords::find(&store, partition, level, Offset(0)).unwrap().leaves_gap);
+        for (partition, leaves_gap) in [(P, true), (PartitionId::of_topics(0), false)] {
+            assert_eq!(MovingRecords::find(&store, partition, Offset(0)).unwrap().leaves_gap, leaves_gap);
         }
     }
 }

@@ -15,10 +15,15 @@ fn is_of_hub(name: &str) -> bool {
     is_hub_group(split_group(name).map_or(name, |(_, group)| group))
 }
 
-/// Whether two groups count toward the same limit.
+/// Whether two groups are of the same kind. Each kind has a limit of its own.
+pub(crate) fn are_of_one_kind(one: &str, other: &str) -> bool {
+    let kind = |name: &str| (is_of_hub(name), group_of_start_marker(name).is_some());
+    kind(one) == kind(other)
+}
+
+/// Whether two groups count toward the same limit in an entry at this feature level.
 pub(crate) fn share_room(level: u32, one: &str, other: &str) -> bool {
-    let room = |name: &str| (is_of_hub(name), group_of_start_marker(name).is_some());
-    !Feature::SeparateGroupRoom.is_enabled_at(level) || room(one) == room(other)
+    !Feature::SeparateGroupRoom.is_enabled_at(level) || are_of_one_kind(one, other)
 }
 
 /// The refusal of a new group in a partition that has `limit` checkpoints. It is final for an application, because only an

@@ -47,10 +47,6 @@ pub use reply::{Claimed, StreamReply};
 pub use state::{Head, StreamState};
 pub use stream_index::{BatchPlace, Run};
 
-// Module names of earlier releases.
-#[doc(hidden)]
-pub use after_restore as renewal;
-
 #[cfg(test)]
 extern crate self as fleetline_streams;
 #[cfg(test)]

@@ -5,13 +5,13 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use fleetline_codec::DecodeError;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
-use fleetline_types::{Feature, Gaps, GroupId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant};
+use fleetline_types::{Gaps, GroupId, LogIndex, MemberId, Offset, PartitionId, TimestampMs, mutant};
 
 use crate::command::StreamCommand;
 use crate::compacted::{CompactStep, CompactedQuery};
 use crate::consumer_group::ConsumerGroup;
 use crate::gap_row;
-use crate::group_capacity::share_room;
+use crate::group_capacity::are_of_one_kind;
 use crate::reply::Claimed;
 use crate::state::{Head, decode_checkpoint, decode_head, each_row, malformed, text_key};
 use crate::stream_index::{BatchPlace, Run};
@@ -209,13 +209,8 @@ impl<'a> StreamQuery<'a> {
         self.trim_point_of(|place| place.time < before, bytes_max, LogIndex(0))
     }
 
-    /// The same with the batches that end at `old` or before it instead of those that are stamped before a time.
-    pub fn trim_point_up_to(&self, old: Offset, bytes_max: u64) -> Result<Option<TrimPoint>, StateError> {
-        self.trim_point_with_log(old, bytes_max, LogIndex(0))
-    }
-
-    /// The same, and the batches in log entries before `expired_before` go too. From feature level 3 on that includes the
-    /// newest batch, which would otherwise hold all later entries in the log.
+    /// Like [`StreamQuery::trim_point`], for the batches that end at `old` or before it. The batches in log entries before
+    /// `expired_before` go too. That includes the newest batch, which would otherwise hold all later entries in the log.
     pub fn trim_point_with_log(
         &self,
         old: Offset,
@@ -237,7 +232,6 @@ impl<'a> StreamQuery<'a> {
             return Ok(None);
         }
         let gaps = self.gaps()?;
-        let may_empty = Feature::EmptyTrim.is_enabled_at(self.level()?);
         let is_named = self.group.partition().and_then(PartitionId::stream_number).is_some();
         let mut point = TrimPoint {
             expected_start: head.start,
@@ -251,8 +245,7 @@ impl<'a> StreamQuery<'a> {
             let is_newest = place.end() == head.next;
             // Kafka's users empty a topic by lowering its retention time.
             let is_expired = place.entry < expired_before || (is_named && is_old(place));
-            let goes =
-                if is_newest { is_expired && may_empty } else { is_expired || is_old(place) || too_much };
+            let goes = is_expired || (!is_newest && (is_old(place) || too_much));
             point.first_kept_entry = if goes && is_newest { place.entry.next() } else { place.entry };
             if goes {
                 point.freed_bytes += u64::from(place.bytes);
@@ -311,8 +304,7 @@ impl<'a> StreamQuery<'a> {
 
     /// The number of checkpoints that count toward the same limit as the checkpoint of `group` would.
     pub fn checkpoints_beside(&self, group: &str) -> Result<usize, StateError> {
-        let level = self.level()?;
-        Ok(self.checkpoint_names()?.iter().filter(|name| share_room(level, name, group)).count())
+        Ok(self.checkpoint_names()?.iter().filter(|name| are_of_one_kind(name, group)).count())
     }
 
     /// Consumer groups that have claimed this partition.

@@ -3,7 +3,7 @@
 //! A twin has three documents: tags (the service writes and reads them), desired (the service writes, the device
 //! reads) and reported (the device writes, the service reads). The front ends call [`parse_patch`] before they
 //! propose a change. `broker/state/devices` calls [`Section::merge`] and related methods inside `apply`. Device
-//! queries call [`query::parse`].
+//! queries call [`query::Statement::parse`].
 //!
 //! Invariants:
 //! 1. Everything is a function of its arguments: no clock, no randomness, no input or output. The

@@ -5,7 +5,7 @@ use prost::Message;
 
 use crate::DeviceView;
 
-/// Runs a query on a part of a partition. Nodes send it from feature level 3 on.
+/// Runs a query on a part of a partition.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Search {
     /// The query's text. The caller applies its `TOP`.

@@ -187,14 +187,9 @@ fn fences_name_their_reason() {
 #[test]
 fn level_3_stores_nothing_new() {
     let mut hub = Hub::for_fleet(&["d"]);
-    let fitted = |op: Op| {
-        let mut command = DeviceCommand::new(op);
-        command.fit_level(Feature::Fleet.level()).map(|()| command.op.unwrap())
-    };
-    assert!(fitted(note(&d(), START)).is_err());
     hub.refused(note(&d(), START), ErrorCode::ArgumentInvalid);
-    let epoch = hub.ok(fitted(login_without(&hub, place(1, 1), 2)).unwrap()).opened.unwrap().session.epoch;
-    hub.ok(fitted(Op::bulk([end(epoch, DisconnectReason::TokenExpired)])).unwrap());
+    let epoch = hub.open(&d(), place(1, 1)).session.epoch;
+    hub.ok(Op::bulk([end(epoch, DisconnectReason::Unknown)]));
     assert_eq!(
         view(&hub, &d()).session.map(|session| (session.address, session.reason)),
         Some((String::new(), 0))

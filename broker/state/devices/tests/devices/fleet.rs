@@ -246,13 +246,10 @@ fn the_level_of_a_bulk_is_that_of_its_changes() {
     let bulk = |op| Bulk { ops: [tags("a", "{}"), op].map(|op| BulkItem { op: Some(op) }).into() };
     let closing =
         |expiry_secs| bulk(Op::CloseSession(CloseSession { expiry_secs, ..CloseSession::default() }));
-    let mut command = DeviceCommand::new(Op::Bulk(closing(Some(5))));
-    assert_eq!((command.level(), command.fit_level(1)), (2, Ok(())));
-    assert_eq!(command.op, Some(Op::Bulk(closing(None))));
+    assert_eq!([None, Some(5)].map(|expiry| DeviceCommand::new(Op::Bulk(closing(expiry))).level()), [1, 2]);
 
-    let mut commit = Commit { changes: bulk(Op::DropJob(DropJob { job: 1 })), ..Commit::default() };
-    assert!(commit.fit_level(2).unwrap_err().to_string().contains("needs feature level 3"));
-    assert_eq!(commit.fit_level(3), Ok(()));
+    let commit = Commit { changes: bulk(Op::DropJob(DropJob { job: 1 })), ..Commit::default() };
+    assert_eq!(commit.changes.level(), 3);
     Hub::with(&["a"]).refused(Op::Bulk(commit.changes), ErrorCode::ArgumentInvalid);
     assert_eq!([2, 3].map(|level| DeviceLimits::at(level).documents_max), [1_000_000, 20_000_000]);
 }

@@ -114,9 +114,10 @@ fn a_live_session_can_change_its_credential() {
 #[test]
 fn a_session_from_below_level_4_ends_with_any_change() {
     let mut hub = hub_with(keys(0, 1));
-    let mut command = DeviceCommand::new(login(&hub, &d(), token(0), 0));
-    assert_eq!((command.level(), command.fit_level(3), command.level()), (4, Ok(()), 1));
-    hub.ok(command.op.unwrap());
+    let Op::OpenSession(open) = login(&hub, &d(), token(0), 0) else { unreachable!() };
+    let without_credential = Op::OpenSession(OpenSession { credential: 0, ..open });
+    assert_eq!(DeviceCommand::new(without_credential.clone()).level(), 1);
+    hub.ok(without_credential);
     set(&mut hub, &d(), keys(0, 2));
     assert!(!is_connected(&hub, &d()));
 }

@@ -9,7 +9,6 @@ use fleetline_partition::{CompactionPolicy, Compactor};
 use fleetline_state::KeyKind;
 use fleetline_streams::after_restore::{MovingRecords, move_stream};
 use fleetline_streams::{STEP_RECORDS_MAX, StreamQuery};
-use fleetline_types::Feature;
 use fleetline_types::streams::Compaction;
 
 use super::*;
@@ -45,7 +44,6 @@ fn batch(records: &[impl AsRef<str>]) -> Bytes {
 
 async fn start() -> (World, Compactor) {
     let world = World::new().await;
-    world.partition().follow_level(Feature::Compaction.level()).await.unwrap();
     let compactor = Compactor::new(world.partition().clone());
     (world, compactor)
 }
@@ -246,8 +244,8 @@ async fn compacted_records_keep_their_offsets_in_a_recovery() {
     settle(&compactor, COMPACT).await;
     put(&world, &["b=2"]).await;
     drop(compactor);
-    // The stored state showed no record as committed, and the control group has lost its level.
-    let shift = MovingRecords::find(world.store.as_ref(), P, 3, Offset(0)).unwrap().shift(START);
+    // The stored state showed no record as committed.
+    let shift = MovingRecords::find(world.store.as_ref(), P, Offset(0)).unwrap().shift(START);
     move_stream(world.store.as_ref(), P, shift, |_| true).unwrap();
     world.restart().await;
     let moved = format!("{} b=2", shift.to.0);

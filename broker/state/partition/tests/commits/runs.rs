@@ -9,7 +9,7 @@ use fleetline_runs::{
     check_rows,
 };
 use fleetline_streams::after_restore::Shift;
-use fleetline_types::{Feature, GroupId, Term};
+use fleetline_types::{Feature, Term};
 
 use super::*;
 
@@ -39,7 +39,7 @@ impl World {
     }
 
     fn commit_runs(&mut self, commit: &RunCommit) -> Result<Committed, HubError> {
-        let Command { head, body } = run_entry(commit, Feature::Workflows.level(), 9)?;
+        let Command { head, body } = run_entry(commit, 9)?;
         let before = self.store.rows();
         let result = run_result(commit, &self.apply(head, body));
         if !result.as_ref().is_ok_and(|committed| !committed.duplicate) {
@@ -122,33 +122,16 @@ fn one_refused_cursor_or_turn_refuses_everything() {
 #[test]
 fn runs_need_feature_level_3() {
     let claim = RunCommit::claim(Term(TERM));
-    let not_proposed = run_entry(&claim, 2, 9).unwrap_err();
-    let not_applied = World::new().commit_runs(&claim).unwrap_err();
-    for error in [not_proposed, not_applied] {
-        assert!(error.to_string().contains("feature level 3"), "{error}");
-    }
-}
-
-/// Renews the rows while they are copied from a snapshot into an empty store.
-fn restore_from_snapshot(store: &MemState) {
-    let group = GroupId::of_partition(PARTITION);
-    let rows = store.snapshot(group).unwrap().next_rows(usize::MAX).unwrap();
-    let mut renewal = PartitionRenewal::new(PARTITION, Wishes::default());
-    let mut out = StateBatch::default();
-    out.delete_group(group);
-    for rows in [rows, Vec::new()] {
-        renewal.rows(rows, store, &mut out).unwrap();
-        store.write(std::mem::take(&mut out)).unwrap();
-    }
+    let error = World::new().commit_runs(&claim).unwrap_err();
+    assert!(error.to_string().contains("feature level 3"), "{error}");
 }
 
 #[test]
 fn a_restore_or_recovery_keeps_runs_and_ends_the_claim() {
     const SHIFT: Shift = Shift { start: Offset(0), end: Offset(10), to: Offset(1000), leaves_gap: false };
-    let renewals: [fn(&MemState); 3] = [
+    let renewals: [fn(&MemState); 2] = [
         |store| renew_numbers(store, PARTITION, SHIFT, 9).unwrap(),
         |store| PartitionRenewal::new(PARTITION, Wishes::default()).in_place(store, SHIFT).unwrap(),
-        restore_from_snapshot,
     ];
     for renew in renewals {
         let mut world = World::with_engine();

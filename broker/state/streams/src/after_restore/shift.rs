@@ -10,9 +10,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use fleetline_state::{StateError, StateStore};
-use fleetline_types::{Feature, Gaps, Offset, PartitionId, mutant};
+use fleetline_types::{Gaps, Offset, PartitionId, mutant};
 
-use crate::compacted::Compacted;
 use crate::query::StreamQuery;
 
 /// How far generations of consumer groups move up, and offsets when there is no usable clock.
@@ -42,29 +41,24 @@ impl MovingRecords {
     /// Finds them in a stream whose log is applied. The records before `committed` are known to be committed, so no other
     /// history has given their offsets to other records. Those records keep their offsets.
     ///
-    /// All records move below [`Feature::StableOffsets`], and in a partition of MQTT topics, whose offsets no client sees.
+    /// In a partition of MQTT topics all records move, because no client sees its offsets.
     ///
     /// # Errors
     /// When a row can't be read.
     pub fn find(
         store: &dyn StateStore,
         partition: PartitionId,
-        cluster_level: u32,
         committed: Offset,
     ) -> Result<MovingRecords, StateError> {
-        let query = StreamQuery::new(store, partition);
-        let head = query.head()?;
-        // A compacted stream has had the level, even if the control group has lost it. Its rows never move.
-        let has_stable_offsets =
-            Feature::StableOffsets.is_enabled_at(cluster_level) || head.compacted != Compacted::default();
-        if !has_stable_offsets || partition.number_of_topics().is_some() {
+        if partition.number_of_topics().is_some() {
+            let head = StreamQuery::new(store, partition).head()?;
             return Ok(MovingRecords { offsets: head.start..head.next, leaves_gap: false });
         }
         MovingRecords::after_committed(store, partition, committed)
     }
 
     /// Like [`MovingRecords::find`], but the committed records of every kind of partition keep their offsets. Readers that
-    /// keep running then read none of them again. Needs [`Feature::StableOffsets`].
+    /// keep running then read none of them again.
     ///
     /// # Errors
     /// When a row can't be read.
