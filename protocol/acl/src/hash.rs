@@ -69,11 +69,6 @@ pub struct PasswordHash {
     pub hash: Vec<u8>,
 }
 
-/// Whether a hash may be stored only from the level of `Feature::MqttAccessRules` on, because release 0.2.0 can't verify it.
-pub fn needs_level(text: &str) -> bool {
-    !text.starts_with("$7$") && !text.starts_with("$emqx$")
-}
-
 impl PasswordHash {
     /// Reads a hash.
     ///

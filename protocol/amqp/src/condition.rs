@@ -17,12 +17,8 @@ pub const NOT_ALLOWED: &str = "amqp:not-allowed";
 pub const INVALID_FIELD: &str = "amqp:invalid-field";
 /// Not implemented.
 pub const NOT_IMPLEMENTED: &str = "amqp:not-implemented";
-/// Somebody else has it.
-pub const RESOURCE_LOCKED: &str = "amqp:resource-locked";
 /// A precondition isn't met.
 pub const PRECONDITION_FAILED: &str = "amqp:precondition-failed";
-/// The resource is gone.
-pub const RESOURCE_DELETED: &str = "amqp:resource-deleted";
 /// Not possible in the present state.
 pub const ILLEGAL_STATE: &str = "amqp:illegal-state";
 /// A frame is too small for what has to go into it.

@@ -11,8 +11,6 @@ use crate::fields::{Fields, descriptor_code};
 use crate::value::{List, Map, Value};
 use crate::write::Writer;
 
-/// Format of the standard's own message.
-pub const FORMAT_MESSAGE: u32 = 0;
 /// Format of a batch: the body's data sections are whole messages.
 pub const FORMAT_BATCH: u32 = 0x8001_3700;
 

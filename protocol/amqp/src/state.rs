@@ -73,11 +73,6 @@ impl<'a> DeliveryState<'a> {
             Some(DeliveryState::Other(code)) => w.described_list(*code, |_| {}),
         }
     }
-
-    /// Whether it is an outcome, and not only news on the way.
-    pub fn is_outcome(&self) -> bool {
-        !matches!(self, DeliveryState::Received | DeliveryState::Other(_))
-    }
 }
 
 /// The outcome that we give to a delivery.

@@ -57,7 +57,6 @@ pub struct BatchBuilder {
     bytes_max: usize,
     takes_large_record: bool,
     key_bytes_max: usize,
-    records_max: u32,
     fence: u32,
     records: Vec<u8>,
     count: u32,
@@ -82,7 +81,6 @@ impl BatchBuilder {
             bytes_max: bytes_max.min(BATCH_BYTES_MAX),
             takes_large_record: false,
             key_bytes_max: DEVICE_ID_BYTES_MAX,
-            records_max: RECORDS_MAX,
             fence: 0,
             records: Vec::new(),
             count: 0,
@@ -92,12 +90,7 @@ impl BatchBuilder {
         }
     }
 
-    /// The same with at most `records_max` records a batch.
-    pub fn with_records_max(self, records_max: u32) -> BatchBuilder {
-        BatchBuilder { records_max: records_max.clamp(1, RECORDS_MAX), ..self }
-    }
-
-    /// The same, but a record that is larger than the builder's limit is accepted too, as the last record of its batch. Only
+    /// The same builder, but a record that is larger than the builder's limit is accepted too, as the last record of its batch. Only
     /// such a batch exceeds the limit, and it has at most [`BATCH_BYTES_MAX`] bytes.
     pub fn with_large_records(self) -> BatchBuilder {
         BatchBuilder { takes_large_record: true, ..self }
@@ -162,7 +155,7 @@ impl BatchBuilder {
         let content = varint_len(u64::from(device)) + varint_len(delta) + fields;
         // The device count in front of the table may take one byte more.
         let grows = varint_len(content as u64) + content + table_grows + 1;
-        if self.count == self.records_max || self.len() + grows > bytes_max {
+        if self.count == RECORDS_MAX || self.len() + grows > bytes_max {
             return Err(PushError::Full);
         }
         self.base_time = base_time;

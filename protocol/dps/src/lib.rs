@@ -17,7 +17,6 @@
 //! Not here: deciding whether a device may register, and storage.
 #![deny(missing_docs)]
 
-mod compat;
 pub mod enrollment;
 pub mod error;
 pub mod keys;
@@ -26,6 +25,3 @@ pub mod registration;
 pub mod topics;
 
 pub use error::{DpsCode, DpsError};
-
-#[doc(hidden)]
-pub use compat::FEATURE_LEVEL;

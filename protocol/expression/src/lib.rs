@@ -9,7 +9,6 @@
 
 pub mod arm;
 mod budget;
-mod compat;
 mod context;
 pub mod document;
 mod error;

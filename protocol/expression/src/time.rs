@@ -11,7 +11,6 @@ use jiff::civil::{Date, DateTime, date};
 use jiff::tz::{AmbiguousTimestamp, TimeZone};
 use jiff::{SignedDuration, Span, Timestamp};
 
-pub use crate::compat::duration_ms;
 use crate::error::{Result, quoted, suggestion};
 
 /// A tick is 100 ns, the precision of timestamps in the language.

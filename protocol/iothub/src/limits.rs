@@ -17,9 +17,6 @@ pub const C2D_TTL_MS_DEFAULT: u64 = 3_600_000;
 pub const C2D_TTL_MS_MAX: u64 = 172_800_000;
 /// Deliveries of a cloud-to-device message before it is given up.
 pub const C2D_DELIVERIES_DEFAULT: u32 = 10;
-/// The highest number of deliveries that Azure IoT Hub lets its owner configure.
-#[deprecated(note = "deliveries can't be configured here, see C2D_DELIVERIES_DEFAULT")]
-pub const C2D_DELIVERIES_MAX: u32 = 100;
 /// Milliseconds that a delivered cloud-to-device message stays invisible until it is settled.
 pub const C2D_LOCK_MS: u64 = 60_000;
 
@@ -68,9 +65,6 @@ pub const TWIN_INTEGER_MAX: i64 = 4_503_599_627_370_495;
 pub const FILE_UPLOADS_MAX: usize = 10;
 /// Subscriptions of an MQTT session; ours, as there are so many kinds. Azure IoT Hub allows five at a time.
 pub const MQTT_SUBSCRIPTIONS_MAX: usize = 16;
-/// Bytes of an MQTT packet to a device: the decoder of the .NET SDK takes less than this.
-#[deprecated(note = "nothing is cut to it: devices are held to the packet size that they name themselves")]
-pub const MQTT_PACKET_TO_DEVICE_BYTES_BELOW: usize = 262_144;
 /// Bytes of an MQTT topic name (MQTT 3.1.1 §1.5.3).
 pub const TOPIC_BYTES_MAX: usize = 65_535;
 /// Bytes of a request id (`$rid`) that a device chose; ours. It is echoed in every answer.

@@ -8,9 +8,9 @@
 //! | [`format_time`] | all, unless a line below says otherwise |
 //! | [`format_offset_time`] | Java, where a file was changed |
 
-pub use fleetline_types::utc::{format_time, parse_time};
+pub use fleetline_types::utc::format_time;
 
-/// How Azure IoT Hub writes "never". Readers map it to their own least date; [`parse_time`] gives `None`.
+/// How Azure IoT Hub writes "never". Readers map it to their own least date.
 pub const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// Writes milliseconds since 1970 as `2026-11-24T06:15:38+00:00`. Java's parser of some moments takes no
@@ -29,7 +29,7 @@ mod tests {
     fn an_offset_and_no_fraction() {
         let text = format_offset_time(1_795_500_938_123);
         assert_eq!(text, "2026-11-24T06:15:38+00:00");
-        assert_eq!(parse_time(&text), Some(1_795_500_938_000));
+        assert_eq!(fleetline_values::parse_time(&text), Ok(1_795_500_938_000));
         assert_eq!(format_offset_time(u64::MAX), "9999-12-31T23:59:59+00:00");
     }
 }

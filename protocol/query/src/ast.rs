@@ -1,24 +1,6 @@
-//! A query as a tree.
+//! A condition of the basic subset as a tree.
 
 use serde_json::Value;
-
-/// A parsed query.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Query {
-    /// Which rows are asked.
-    pub source: Source,
-    /// The condition that rows must meet; without one, all rows match.
-    pub condition: Option<Condition>,
-}
-
-/// Which rows a query is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
-    /// Twins of devices.
-    Devices,
-    /// Twins of modules.
-    Modules,
-}
 
 /// A test of one row. The tree is at most [`NESTING_MAX`](super::NESTING_MAX) parentheses and NOTs
 /// deep.

@@ -237,7 +237,6 @@ mod tests {
         ] {
             let expression = Expression::parse(text).unwrap_or_else(|error| panic!("{text}: {error}"));
             assert_eq!(expression.value(&row).as_deref(), Some(&expected), "{text}");
-            assert!(expression.paths().has_extended_syntax(), "{text}");
         }
         for text in [
             "FROM_UNIXTIME(state)",
@@ -271,7 +270,7 @@ mod tests {
         let row = json!({ "case": 2 });
         for text in ["case = 2", "case IN [2] AND true", "case - 1 = 1"] {
             let expression = Expression::parse(text).unwrap();
-            assert!(expression.holds(&row) && !expression.paths().has_extended_syntax(), "{text}");
+            assert!(expression.holds(&row), "{text}");
         }
         let projection = crate::Projection::parse("case when, case AS a, case, case b").unwrap();
         assert_eq!(projection.project(&row, 100).as_deref(), Some(r#"{"when":2,"a":2,"case":2,"b":2}"#));

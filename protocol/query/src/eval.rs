@@ -9,7 +9,7 @@ use crate::conversions::Conversion;
 use crate::expr::{Case, Expr, Step};
 use crate::functions::{Function, text_bytes};
 use crate::number::calculate;
-use crate::{Comparison, Condition, JsonText, Operand, Path, Query};
+use crate::{Comparison, Condition, JsonText, Operand, Path};
 
 /// A document that a query reads. An implementation needs to decode only the parts that are asked for.
 pub trait Row {
@@ -198,14 +198,6 @@ pub(crate) fn follow<'a>(value: &'a Value, steps: &[Step], ignores_case: bool) -
         Step::Name(name) if ignores_case => member_ignoring_case(value, name),
         Step::Name(name) => value.get(name),
     })
-}
-
-impl Query {
-    /// Whether the row of a twin fulfils the query. Which rows belong to the source is the
-    /// caller's to know.
-    pub fn matches(&self, row: &Value) -> bool {
-        self.condition.as_ref().is_none_or(|condition| condition.matches(row))
-    }
 }
 
 impl Condition {

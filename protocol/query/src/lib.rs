@@ -38,7 +38,7 @@
 //!
 //! Root fields are found in any case (`DeviceId`, which is `id` too). Names of tags and properties are case-sensitive.
 //!
-//! The basic subset has `SELECT *` from `devices` and `devices.modules`. Its tests compare paths and constants, and its
+//! The basic subset has only conditions. Its tests compare paths and constants, and its
 //! functions are `IS_DEFINED`, `IS_NULL` and `STARTS_WITH`.
 //!
 //! Not here: reading rows, indexes and paging.
@@ -69,7 +69,7 @@ mod statement;
 mod tests;
 
 pub use aggregate::{GROUP_BYTES_MAX, GROUPS_MAX, GroupError, Groups, Totals};
-pub use ast::{Comparison, Condition, Literal, Operand, Path, Query, Source};
+pub use ast::{Comparison, Condition, Literal, Operand, Path};
 pub use each::{EachItem, ItemKey};
 pub use error::{InvalidQuery, QueryError};
 pub use eval::{Row, member_ignoring_case};
@@ -80,7 +80,7 @@ pub use lexer::quote;
 pub use logic::{Clause, Logic};
 pub use message::{Expression, GroupingKey, Paths, Projection, TemplatePart, TextTemplate};
 pub use number::parse_float;
-pub use parser::{parse, parse_condition};
+pub use parser::parse_condition;
 pub use requirement::Requirement;
 pub use statement::Statement;
 

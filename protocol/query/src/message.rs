@@ -33,15 +33,9 @@ pub struct Paths {
     found: Vec<(Path, usize)>,
     /// What is read where a subtraction such as `sensor-1` has no value. Checks ignore these, so stored texts stay valid.
     alternatives: Vec<Path>,
-    has_extended_syntax: bool,
 }
 
 impl Paths {
-    /// Whether the text has syntax that release 0.3.0 refuses: `??`, `||`, a conversion, a wildcard, or a name as in `a.3303` or `sensor-01`.
-    pub fn has_extended_syntax(&self) -> bool {
-        self.has_extended_syntax
-    }
-
     /// Whether a path begins with this name, in any case.
     pub fn has_root(&self, name: &str) -> bool {
         self.found.iter().any(|(path, _)| path.0.first().is_some_and(|root| root.eq_ignore_ascii_case(name)))
@@ -85,8 +79,8 @@ fn parse<'a, T>(
     let mut parser = Parser::new(text, Dialect::Message).map_err(invalid)?;
     let parsed = rule(&mut parser).map_err(invalid)?;
     cost::total(text, &parser.costs)?;
-    let Parser { paths: found, alternative_paths: alternatives, has_extended_syntax, .. } = parser;
-    Ok((parsed, Paths { text: text.to_owned(), found, alternatives, has_extended_syntax }))
+    let Parser { paths: found, alternative_paths: alternatives, .. } = parser;
+    Ok((parsed, Paths { text: text.to_owned(), found, alternatives }))
 }
 
 /// A condition or another expression over a message.
@@ -354,7 +348,6 @@ impl TextTemplate {
         let mut parts = Vec::new();
         let mut found = Vec::new();
         let mut alternatives = Vec::new();
-        let mut has_extended_syntax = false;
         let mut rest = text;
         while let Some((before, inside)) = rest.split_once("${") {
             let start = text.len() - inside.len();
@@ -364,15 +357,11 @@ impl TextTemplate {
             let expression = Expression::parse(source).map_err(|error| moved(error, text, start))?;
             found.extend(expression.paths.found.iter().map(|(path, at)| (path.clone(), start + at)));
             alternatives.extend_from_slice(&expression.paths.alternatives);
-            has_extended_syntax |= expression.paths.has_extended_syntax;
             parts.extend([TemplatePart::Text(before.to_owned()), TemplatePart::Value(expression)]);
             rest = after;
         }
         parts.push(TemplatePart::Text(rest.to_owned()));
-        Ok(TextTemplate {
-            parts,
-            paths: Paths { text: text.to_owned(), found, alternatives, has_extended_syntax },
-        })
+        Ok(TextTemplate { parts, paths: Paths { text: text.to_owned(), found, alternatives } })
     }
 
     /// The pieces in their order.
@@ -407,12 +396,11 @@ mod tests {
         }
     }
 
-    /// Each text holds for the row, and has extended syntax or not.
-    fn assert_hold(row: &Value, texts: &[&str], is_extended: bool) {
+    /// Each text holds for the row.
+    fn assert_hold(row: &Value, texts: &[&str]) {
         for text in texts {
             let expression = Expression::parse(text).unwrap_or_else(|error| panic!("{text}: {error}"));
             assert!(expression.holds(row), "{text}");
-            assert_eq!(expression.paths().has_extended_syntax(), is_extended, "{text}");
         }
     }
 
@@ -421,11 +409,11 @@ mod tests {
         let row =
             json!({ "n": 3, "n-1": 7, "s-1": 9, "s-01": 1, "s-2": { "v": 4 }, "s-3": [5], "s-1-top": 6 });
         let subtractions = ["n-1 = 2", "n-1*2 = 1", "n-0.5 = 2.5", "n-1e+1 = -7", "NOT-1 > n-1"];
-        assert_hold(&row, &subtractions, false);
+        assert_hold(&row, &subtractions);
         let names =
             ["s-1 > 5", "2*s-1 = 18", "ABS(s-1) = 9 AND n-1 = 2", "s-1-top = 6", "NOT IS_DEFINED(s-9)"];
-        assert_hold(&row, &names, false);
-        assert_hold(&row, &["s-01 = 1", "(s-2.v + 1) = 5", "s-3[0] = 5 AND n-1 = 2"], true);
+        assert_hold(&row, &names);
+        assert_hold(&row, &["s-01 = 1", "(s-2.v + 1) = 5", "s-3[0] = 5 AND n-1 = 2"]);
     }
 
     #[test]
@@ -446,8 +434,8 @@ mod tests {
             "(s ?? 'y') = 'x' AND IS_NULL(none ?? 1)",
             "missing ?? s = 'x'",
         ];
-        assert_hold(&row, &texts, true);
-        assert!(TextTemplate::parse("${a.1}/${s}").unwrap().paths().has_extended_syntax());
+        assert_hold(&row, &texts);
+        assert!(TextTemplate::parse("${a.1}/${s}").is_ok());
         assert!(Expression::parse("a = 1 || b = 2").is_err());
         for text in ["tags.a.1 = 1", "tags.a ?? true", "tags.a || 'b' = 'ab'"] {
             assert!(

@@ -1,7 +1,7 @@
 //! A recursive descent parser, with one function for each line of the grammar in `lib.rs`. Recursion passes through
 //! [`Parser::nested`], which counts it.
 //!
-//! The parser has three dialects. The basic dialect is the subset that [`parse`] and [`parse_condition`] accept. It must not
+//! The parser has three dialects. The basic dialect is the subset that [`parse_condition`] accepts. It must not
 //! grow, because settings that nodes of earlier releases read contain such conditions.
 
 mod each;
@@ -16,20 +16,9 @@ use crate::fields::canonical;
 use crate::functions::Function;
 use crate::lexer::{Lexer, Token};
 use crate::number::Operator;
-use crate::{
-    Comparison, Condition, Literal, NESTING_MAX, Path, Query, QueryError, Source, TEXT_BYTES_MAX, Table,
-    cost, shown,
-};
+use crate::{Comparison, Condition, Literal, NESTING_MAX, Path, QueryError, TEXT_BYTES_MAX, cost, shown};
 
 pub(crate) use select::{Item, Select};
-
-/// Parses `SELECT * FROM devices [WHERE condition]`, or the same of `devices.modules`, in the basic subset of the
-/// language. [`Statement::parse`](crate::Statement::parse) accepts the whole language.
-pub fn parse(text: &str) -> Result<Query, QueryError> {
-    let select = Parser::new(text, Dialect::Basic)?.select()?;
-    let source = if select.table == Table::Modules { Source::Modules } else { Source::Devices };
-    Ok(Query { source, condition: select.condition.map(basic).transpose()? })
-}
 
 /// Parses a condition in the basic subset of the language. [`Filter::parse`](crate::Filter::parse) accepts the whole
 /// language.
@@ -73,8 +62,6 @@ pub(crate) struct Parser<'a> {
     pub(crate) alternative_paths: Vec<Path>,
     /// The cost of every function call that has been read, with its byte offset.
     pub(crate) costs: Vec<(usize, usize)>,
-    /// See [`Paths::has_extended_syntax`](crate::Paths::has_extended_syntax).
-    pub(crate) has_extended_syntax: bool,
     /// Whether a select list over messages can have aggregates.
     allows_aggregates: bool,
     /// Whether `sensor-1` is read as a name, and not as a subtraction.
@@ -102,7 +89,6 @@ impl<'a> Parser<'a> {
             paths: Vec::new(),
             alternative_paths: Vec::new(),
             costs: Vec::new(),
-            has_extended_syntax: false,
             allows_aggregates: false,
             joins_numbers: false,
             has_ambiguous_hyphen: false,

@@ -251,21 +251,10 @@ impl Rules {
             || self.delivering().any(|rule| rule.source == source)
     }
 
-    /// Appends the outputs of a message. `twin` has the sender's `tags` and `properties`.
+    /// Appends the outputs of a message.
     ///
     /// All matching routes without `select` share one output. Each route with `select` makes its own outputs.
     pub fn evaluate(
-        &self,
-        message: &Message,
-        twin: Option<&Value>,
-        outputs: &mut Vec<Output>,
-        counts: &mut Counts,
-    ) {
-        self.evaluate_with(message, Inputs { twin, ..Inputs::default() }, outputs, counts);
-    }
-
-    /// Like [`Rules::evaluate`], with all inputs.
-    pub fn evaluate_with(
         &self,
         message: &Message,
         inputs: Inputs<'_>,
@@ -275,7 +264,7 @@ impl Rules {
         self.try_match(message, inputs, outputs, counts);
     }
 
-    /// Does [`Rules::evaluate_with`], and returns [`Rules::could_match`]. It searches the message for its source only once.
+    /// Does [`Rules::evaluate`], and returns [`Rules::could_match`]. It searches the message for its source only once.
     pub fn try_match(
         &self,
         message: &Message,

@@ -30,14 +30,11 @@ pub(crate) struct StoredOutput {
     fingerprint: Option<NonZeroU32>,
     route: String,
     selected: Option<Base64>,
-    /// Release 0.4.0 ignores this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     declared: Vec<String>,
-    /// A route has a decoder only from feature level 4 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     decode: Option<Decode>,
     enrichments: Vec<(String, String)>,
-    /// Release 0.4.0 ignores this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_twin_values: bool,
     defect: Option<String>,

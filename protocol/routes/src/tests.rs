@@ -64,7 +64,7 @@ fn twin() -> Value {
 fn evaluate(rules: &Rules, message: &Message) -> (Vec<Output>, Vec<(String, RouteCount)>) {
     let (mut outputs, mut counts) = (Vec::new(), Counts::default());
     let twin = rules.needs_twin(message).then(twin);
-    rules.evaluate(message, twin.as_ref(), &mut outputs, &mut counts);
+    rules.evaluate(message, Inputs { twin: twin.as_ref(), ..Inputs::default() }, &mut outputs, &mut counts);
     (outputs, counts.iter().map(|(name, count)| (name.to_owned(), count)).collect())
 }
 
@@ -241,7 +241,7 @@ fn the_outputs_of_all_routes_for_one_message_are_limited() {
     let copies = |count: usize| routes(vec![json!({ "select": "$body.text" }); count].into());
     assert_eq!(evaluate(&copies(120), &message).0.len(), 120);
     let (mut outputs, inputs) = (Vec::new(), Inputs { parse_bytes_max: 16 << 20, ..Inputs::default() });
-    copies(50).evaluate_with(&message, inputs, &mut outputs, &mut Counts::default());
+    copies(50).evaluate(&message, inputs, &mut outputs, &mut Counts::default());
     assert!(outputs[0].defect.as_ref().unwrap().contains("more than 8388608 bytes"));
 
     let enrichment = |key| json!({ "key": key, "value": "x".repeat(4096), "endpointNames": ["e"] });

@@ -28,7 +28,3 @@ pub mod sparkplug;
 pub mod stream_copy;
 
 pub use message::Message;
-
-// Module names of earlier releases.
-#[doc(hidden)]
-pub use partitioning as place;

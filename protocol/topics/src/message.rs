@@ -12,14 +12,11 @@ use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, PushError, RecordRef, RecordView};
 use fleetline_types::{Offset, TimestampMs};
 
-/// Bytes of a topic or filter below feature level 4: it is part of a document's name.
+/// Bytes of the longest topic that a partition retains in entries below feature level 4.
 pub const TOPIC_BYTES_MAX: usize = 448;
-/// The same from feature level 4 on. A topic of 4 KiB has room for the prefix of a bridge or a shared subscription.
+/// Bytes of a topic or filter. A topic of 4 KiB has room for the prefix of a bridge or a shared subscription.
 pub const LONG_TOPIC_BYTES_MAX: usize = fleetline_batch::limits::LONG_KEY_BYTES_MAX;
-/// Bytes of a message with its topic and properties below feature level 3: with what the hub adds, a batch of the usual size
-/// holds it.
-pub const MESSAGE_BYTES_MAX: usize = 1_000_000;
-/// The same from feature level 3 on. It leaves room in the largest batch for the smaller messages that precede it.
+/// Bytes of a message with its topic and properties. It leaves room in the largest batch for the smaller messages that precede it.
 pub const LARGE_MESSAGE_BYTES_MAX: usize = 3 << 20;
 /// User properties of a message. A record holds one more, which `topic-streams` adds.
 pub const USER_PROPERTIES_MAX: usize = fleetline_batch::limits::PROPERTIES_MAX - 1;

@@ -5,9 +5,7 @@
 //!
 //! Called wherever a message enters a topic, and before it is sent to a client.
 
-use fleetline_types::Feature;
-
-use crate::message::{LONG_TOPIC_BYTES_MAX, TOPIC_BYTES_MAX};
+use crate::message::LONG_TOPIC_BYTES_MAX;
 
 /// Why the hub doesn't accept a topic or a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,12 +17,6 @@ pub enum InvalidTopic {
     /// It exceeds [`LONG_TOPIC_BYTES_MAX`].
     #[error("a topic has at most {LONG_TOPIC_BYTES_MAX} bytes")]
     TooLong,
-    /// It exceeds [`TOPIC_BYTES_MAX`], and the cluster's feature level is too low for that.
-    #[error(
-        "a topic has at most {TOPIC_BYTES_MAX} bytes below feature level {} (`fleetline cluster upgrade`)",
-        Feature::LongMqttTopics.level()
-    )]
-    NeedsLevel,
     /// It contains `+` or `#`.
     #[error("a topic must not contain + or #")]
     Wildcard,
@@ -44,31 +36,26 @@ pub fn is_portable(text: &str) -> bool {
     is_printable_ascii || !text.contains(is_rejected)
 }
 
-/// Checks the length of a topic or a filter. `level` gives the cluster's feature level, and is called only for a long text.
+/// Checks the length of a topic or a filter.
 ///
 /// # Errors
 /// When it is empty or too long.
 #[inline]
-pub fn check_length(text: &str, level: impl FnOnce() -> u32) -> Result<(), InvalidTopic> {
+pub fn check_length(text: &str) -> Result<(), InvalidTopic> {
     match text.len() {
         0 => Err(InvalidTopic::Empty),
-        1..=TOPIC_BYTES_MAX => Ok(()),
-        bytes => {
-            if !Feature::LongMqttTopics.is_enabled_at(level()) {
-                return Err(InvalidTopic::NeedsLevel);
-            }
-            if bytes > LONG_TOPIC_BYTES_MAX { Err(InvalidTopic::TooLong) } else { Ok(()) }
-        }
+        1..=LONG_TOPIC_BYTES_MAX => Ok(()),
+        _ => Err(InvalidTopic::TooLong),
     }
 }
 
-/// Checks the topic of a new message. `level` is as for [`check_length`].
+/// Checks the topic of a new message.
 ///
 /// # Errors
 /// When the hub can't store it, or some subscribers would reject it.
 #[inline]
-pub fn check_topic(topic: &str, level: impl FnOnce() -> u32) -> Result<(), InvalidTopic> {
-    check_length(topic, level)?;
+pub fn check_topic(topic: &str) -> Result<(), InvalidTopic> {
+    check_length(topic)?;
     if topic.bytes().fold(false, |any, byte| any | matches!(byte, b'+' | b'#')) {
         return Err(InvalidTopic::Wildcard);
     }
@@ -81,25 +68,18 @@ mod tests {
 
     #[test]
     fn topics_are_checked() {
-        let level = Feature::LongMqttTopics.level();
         let long = "t".repeat(LONG_TOPIC_BYTES_MAX + 1);
-        for (topic, level, expected) in [
-            ("", level, Err(InvalidTopic::Empty)),
-            ("a/b#", level, Err(InvalidTopic::Wildcard)),
-            ("é /\u{feff}/\u{fffd}/\u{1f600}", level, Ok(())),
-            (&long[..TOPIC_BYTES_MAX], level - 1, Ok(())),
-            (&long[..=TOPIC_BYTES_MAX], level - 1, Err(InvalidTopic::NeedsLevel)),
-            (&long[1..], level, Ok(())),
-            (&long[..], level, Err(InvalidTopic::TooLong)),
+        for (topic, expected) in [
+            ("", Err(InvalidTopic::Empty)),
+            ("a/b#", Err(InvalidTopic::Wildcard)),
+            ("é /\u{feff}/\u{fffd}/\u{1f600}", Ok(())),
+            (&long[1..], Ok(())),
+            (&long[..], Err(InvalidTopic::TooLong)),
         ] {
-            assert_eq!(check_topic(topic, || level), expected, "{} bytes", topic.len());
+            assert_eq!(check_topic(topic), expected, "{} bytes", topic.len());
         }
         for odd in ['\0', '\r', '\x7f', '\u{85}', '\u{fdd0}', '\u{ffff}', '\u{1fffe}'] {
-            assert_eq!(
-                check_topic(&format!("a/{odd}"), || level),
-                Err(InvalidTopic::ControlCharacter),
-                "{odd:?}"
-            );
+            assert_eq!(check_topic(&format!("a/{odd}")), Err(InvalidTopic::ControlCharacter), "{odd:?}");
         }
     }
 }

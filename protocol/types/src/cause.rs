@@ -1,10 +1,11 @@
 //! Cause codes: the machine-readable reasons of errors. No other module searches the hub's own messages.
 //!
-//! A cause travels in the field `cause` of a native error, and in the HTTP header [`CAUSE_HEADER`]. Some released error types
-//! and peer messages have room only for a text. [`Cause::attach`] puts the cause into such a text, so a message can be reworded
-//! without changing a decision.
+//! A cause travels in the field `cause` of a native error, and in the HTTP header [`CAUSE_HEADER`]. Some error types and peer
+//! messages have room only for a text. [`Cause::attach`] appends a tag to such a text, so a message can be reworded without
+//! changing a decision. [`without_tags`] removes the tags before a person reads the text.
 //!
-//! Releases up to 0.4.0 send no cause. The fallback is the phrase that they used for it. The phrases must never change.
+//! Release 0.5.0 sends a cause's phrase without its tag, so the phrases are recognized too. It also recognizes the
+//! phrases, so they must not change yet.
 
 /// The HTTP header with the name of an error's cause.
 pub const CAUSE_HEADER: &str = "fleetline-error-cause";
@@ -35,7 +36,7 @@ macro_rules! causes {
                 }
             }
 
-            fn released_phrases(self) -> &'static [&'static str] {
+            fn phrases(self) -> &'static [&'static str] {
                 match self {
                     $(Cause::$variant => &[$($phrase),*],)*
                 }
@@ -92,15 +93,16 @@ impl Cause {
         Cause::ALL.iter().copied().find(|cause| cause.name() == name)
     }
 
-    /// Makes [`Cause::is_in`] true for the text. A text that has its released phrase stays as it is.
+    /// Appends the cause's tag to the text, unless the text already has it.
     pub fn attach(self, text: impl Into<String>) -> String {
         let text = text.into();
-        if self.is_in(&text) { text } else { format!("{text} {}", self.tag()) }
+        let tag = self.tag();
+        if text.contains(&tag) { text } else { format!("{text} {tag}") }
     }
 
     /// Whether the text, or an error that it quotes, has this cause.
     pub fn is_in(self, text: &str) -> bool {
-        self.released_phrases().iter().any(|phrase| text.contains(phrase)) || text.contains(&self.tag())
+        self.phrases().iter().any(|phrase| text.contains(phrase)) || text.contains(&self.tag())
     }
 
     /// Whether an HTTP error has this cause. `header` is its [`CAUSE_HEADER`], and decides if it is present.
@@ -109,7 +111,7 @@ impl Cause {
             (Some(name), _) => name == self.name(),
             // These phrases also occur inside the messages of other errors.
             (None, Cause::OutcomeUnknown | Cause::NoSuchWorkflow) => {
-                self.released_phrases().iter().any(|phrase| text.starts_with(phrase))
+                self.phrases().iter().any(|phrase| text.starts_with(phrase))
             }
             (None, _) => self.is_in(text),
         }
@@ -118,6 +120,11 @@ impl Cause {
     fn tag(self) -> String {
         format!("[cause: {}]", self.name())
     }
+}
+
+/// The text without the tags that [`Cause::attach`] has added to it or to the errors that it quotes.
+pub fn without_tags(text: &str) -> String {
+    Cause::ALL.iter().fold(text.to_owned(), |text, cause| text.replace(&format!(" {}", cause.tag()), ""))
 }
 
 #[cfg(test)]
@@ -135,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn released_messages_are_recognized_and_stay_unchanged() {
+    fn a_phrase_is_recognized_and_still_gets_its_tag() {
         for (text, cause) in [
             ("a partition keeps at most 1000 checkpoints", Cause::GroupLimit),
             ("a partition coordinates at most 1000 consumer groups", Cause::GroupLimit),
@@ -144,9 +151,17 @@ mod tests {
             ("not sent within the delivery timeout; last error: p0 does not exist", Cause::DeliveryTimeout),
         ] {
             assert!(cause.is_in(text), "{text}");
-            assert_eq!(cause.attach(text), text);
+            let tagged = cause.attach(text);
+            assert_eq!(tagged, format!("{text} [cause: {}]", cause.name()));
+            assert_eq!(cause.attach(tagged.clone()), tagged);
         }
         assert!(!Cause::GroupLimit.is_in("the node is short of memory"));
+    }
+
+    #[test]
+    fn tags_are_removed_for_people() {
+        let refused = Cause::UnknownCa.attach(Cause::CertificateRefused.attach("bad certificate"));
+        assert_eq!(without_tags(&format!("node 1: {refused}; [id: 7]")), "node 1: bad certificate; [id: 7]");
     }
 
     #[test]

@@ -9,7 +9,6 @@
 mod backoff;
 pub mod batch_delay;
 pub mod cause;
-mod compat;
 mod feature_level;
 mod gaps;
 mod ids;
@@ -30,10 +29,6 @@ pub use ids::{
 };
 pub use time::TimestampMs;
 pub use zoo::{mutant, situation};
-
-// Module names of earlier releases.
-#[doc(hidden)]
-pub use batch_delay as gather;
 
 /// Ends the name of an object that stands for an unfinished multipart upload. Deleting that object aborts the upload. No
 /// uploaded file has such a name, because its `~` would be escaped.

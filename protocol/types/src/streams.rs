@@ -24,9 +24,6 @@ use std::fmt;
 
 use crate::{MemberId, PartitionId, TimestampMs};
 
-#[doc(hidden)]
-pub use crate::compat::STREAMS_LEVEL;
-
 mod compaction;
 mod configs;
 #[cfg(test)]
@@ -403,12 +400,6 @@ impl StreamCatalog {
     /// Whether the stored form needs feature level 4.
     pub fn has_origins(&self) -> bool {
         !self.origins.is_empty()
-    }
-
-    /// The catalog in the form that release 0.3.0 can read.
-    #[must_use]
-    pub fn without_origins(self) -> StreamCatalog {
-        StreamCatalog { origins: Vec::new(), ..self }
     }
 
     /// Whether this catalog can replace `earlier` without breaking the invariants.

@@ -3,8 +3,6 @@
 use jiff::SignedDuration;
 use jiff::civil::{self, Date, DateTime};
 
-pub use crate::compat::parse_time;
-
 const EPOCH: Date = civil::date(1970, 1, 1);
 /// 9999-12-31T23:59:59.999: later moments have no form with four digits of a year.
 const LAST_MS: u64 = 253_402_300_799_999;
@@ -37,15 +35,9 @@ pub fn date_of_day(days: i64) -> (i64, u64, u64) {
     (days.div_euclid(ERA_DAYS) * 400 + i64::from(date.year()), date.month() as u64, date.day() as u64)
 }
 
-/// The inverse of [`date_of_day`] for years of four digits; `None` for days that the calendar doesn't have.
-pub fn day_of_date(year: i64, month: u64, day: u64) -> Option<i64> {
-    let year = i16::try_from(year).ok().filter(|year| *year >= 0)?;
-    let date = Date::new(year, i8::try_from(month).ok()?, i8::try_from(day).ok()?).ok()?;
-    Some(date.duration_since(EPOCH).as_hours() / 24)
-}
-
 #[cfg(test)]
 mod tests {
+    use fleetline_values::parse_time;
     use proptest::prelude::*;
 
     use super::*;
@@ -59,7 +51,7 @@ mod tests {
             (LAST_MS, "9999-12-31T23:59:59.9990000Z"),
         ] {
             assert_eq!(format_time(ms), text);
-            assert_eq!(parse_time(text), Some(ms), "{text}");
+            assert_eq!(parse_time(text), Ok(ms), "{text}");
         }
         assert_eq!(format_http_date(1_795_500_938_123), "Tue, 24 Nov 2026 06:15:38 GMT");
         assert_eq!(format_time(u64::MAX), "9999-12-31T23:59:59.9990000Z");
@@ -72,14 +64,9 @@ mod tests {
         assert_eq!((date_of_day(-719_529), date_of_day(2_932_897)), ((-1, 12, 31), (10_000, 1, 1)));
         assert_eq!(date_of_day(i64::MIN), (-25_252_734_927_764_585, 6, 7));
         assert_eq!(date_of_day(i64::MAX), (25_252_734_927_766_554, 9, 25));
-        assert_eq!((day_of_date(0, 1, 1), day_of_date(9999, 12, 31)), (Some(-719_528), Some(2_932_896)));
-        for (year, month, day) in [(-1, 12, 31), (10_000, 1, 1), (2100, 2, 29), (2026, 257, 1), (2026, 1, 0)]
-        {
-            assert_eq!(day_of_date(year, month, day), None);
-        }
     }
 
-    /// Days follow each other without a gap, for 800 years on both sides of 1970, and lead back.
+    /// Days follow each other without a gap, for 800 years on both sides of 1970.
     #[test]
     fn every_day_follows_the_one_before() {
         let mut before = date_of_day(-292_195);
@@ -89,7 +76,6 @@ mod tests {
             let next_month =
                 day == 1 && before.2 >= 28 && year * 12 + month as i64 == before.0 * 12 + before.1 as i64 + 1;
             assert!(next_day || next_month, "{before:?} then {:?}", (year, month, day));
-            assert_eq!(day_of_date(year, month, day), Some(days));
             before = (year, month, day);
         }
         assert_eq!((before, date_of_day(-1)), ((2769, 12, 31), (1969, 12, 31)));
@@ -98,12 +84,7 @@ mod tests {
     proptest! {
         #[test]
         fn moments_survive(ms in 0..=LAST_MS) {
-            prop_assert_eq!(parse_time(&format_time(ms)), Some(ms));
-        }
-
-        #[test]
-        fn no_text_panics(text in any::<String>()) {
-            let _ = parse_time(&text);
+            prop_assert_eq!(parse_time(&format_time(ms)), Ok(ms));
         }
     }
 }

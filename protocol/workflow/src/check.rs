@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use fleetline_expression::{Context, Object, Source, Template, Value};
 
-use crate::connectors::{ConnectionKind, HubAction};
+use crate::connectors::ConnectionKind;
 use crate::host::Secrets;
 use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX, WORKFLOWS_MAX, measure};
 use crate::plan::diagnostics::{Note, Notes, Place};
@@ -37,8 +37,7 @@ pub struct Bindings<'a> {
     pub check_url: Option<CheckUrl<'a>>,
     /// Whether a function app has a function.
     pub has_function: Option<HasFunction<'a>>,
-    /// Whether histories show the response of a call whose secrets are only in its login, URL or headers. Only nodes of
-    /// feature level 4 can read such a plan.
+    /// Whether histories show the response of a call whose secrets are only in its login, URL or headers.
     pub shows_responses: bool,
 }
 
@@ -72,11 +71,6 @@ impl Workflow {
     /// The trigger with this name, in any case.
     pub fn trigger(&self, name: &str) -> Option<&Trigger> {
         self.triggers.iter().find(|trigger| trigger.name.eq_ignore_ascii_case(name))
-    }
-
-    /// Whether a step names this action of the hub's connector.
-    pub fn has_hub_action(&self, action: HubAction) -> bool {
-        triggers::has_hub_action(&self.plan, action)
     }
 }
 

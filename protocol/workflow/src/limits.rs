@@ -68,7 +68,7 @@ pub(crate) fn number(
         .ok_or_else(|| format!("{what} must be a whole number from {} to {}", range.start(), range.end()))
 }
 
-/// An ISO 8601 duration in milliseconds, or `None` for null. Azure and earlier releases can't run a definition with another spelling.
+/// An ISO 8601 duration in milliseconds, or `None` for null. Azure can't run a definition with another spelling.
 pub(crate) fn duration(what: &str, value: &Value) -> Result<Option<u64>, String> {
     if value.is_null() {
         return Ok(None);

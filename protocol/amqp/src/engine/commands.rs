@@ -187,11 +187,6 @@ impl Engine {
         self.known_link(id).map_or(0, |link| link.credit)
     }
 
-    /// Deliveries of a link that wait for their outcome.
-    pub fn unsettled_of(&self, id: LinkId) -> u32 {
-        self.known_link(id).map_or(0, |link| link.unsettled)
-    }
-
     /// Sends a delivery. Frames that don't fit into the session's window are queued, and are sent before anything else
     /// of the session.
     ///

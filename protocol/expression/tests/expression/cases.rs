@@ -36,20 +36,7 @@ fn the_manual_lists_every_function_and_its_examples_hold() {
 }
 
 #[test]
-fn durations_and_milliseconds() {
-    for (text, ms) in [
-        ("PT7.5S", 7500),
-        ("pt1h30m", 5_400_000),
-        ("P1W", 604_800_000),
-        ("P1MT1M", 2_592_060_000),
-        ("PT0S", 0),
-        ("1h", 3_600_000),
-    ] {
-        assert_eq!(time::duration_ms(text), Ok(ms), "{text}");
-    }
-    for text in ["", "P", "5", "-PT1S", "P99999999999999D"] {
-        assert!(time::duration_ms(text).is_err(), "{text}");
-    }
+fn milliseconds() {
     assert_eq!(time::format_ms(1500), "1970-01-01T00:00:01.5000000Z");
     assert_eq!(time::format_ms(i64::MIN), "0001-01-01T00:00:00.0000000Z");
     assert_eq!(time::format_ms(i64::MAX), "9999-12-31T23:59:59.9999999Z");

@@ -48,8 +48,8 @@ struct HttpBody {
     exception_message: &'static str,
 }
 
-/// The name of the code and the text in a body's `Message`, in the form of [`http_body`] or in the older
-/// one, which release 0.1.0 sends. `None` for what is neither.
+/// The name of the code and the text in a body's `Message`, in the form of [`http_body`] or in Azure's older
+/// form, `ErrorCode:X;text`. `None` for any other text.
 pub fn read_message(message: &str) -> Option<(String, String)> {
     if let Some((name, text)) = message.strip_prefix(NAME_PREFIX).and_then(|rest| rest.split_once(';')) {
         return Some((name.to_owned(), text.to_owned()));
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!(parts[1], "device a:b is unknown, sorry");
     }
 
-    /// Our client reads this release's bodies, those of 0.1.0, and numbers that it doesn't know.
+    /// Our client reads the hub's bodies, Azure's older form, and numbers that it doesn't know.
     #[test]
     fn messages_are_read_in_both_forms() {
         let both = |name: &str, text: &str| Some((name.to_owned(), text.to_owned()));

@@ -106,7 +106,7 @@ fn write_code<S: Serializer>(name: &str, serializer: S) -> Result<S::Ok, S::Erro
     }
 }
 
-/// Release 0.1.0 writes names.
+/// Azure writes names, and so does [`write_code`] for a code without a number.
 fn read_code<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Ok(match Value::deserialize(deserializer)? {
         Value::Null => String::new(),

@@ -9,7 +9,6 @@ use crate::{Path, QueryError};
 impl Parser<'_> {
     /// Parses the whole text. Returns the path up to the first wildcard, and the rest of it.
     pub(crate) fn wildcard_path(&mut self) -> Result<(Expr, Vec<Level>), QueryError> {
-        self.has_extended_syntax = true;
         // A path has no subtractions.
         self.joins_numbers = true;
         let at = self.at;

@@ -1,6 +1,6 @@
 //! Parses what only expressions over messages have: the operators `??` and `||`, conversions, `CASE`, and names with digits.
 //!
-//! Invariant: a text that release 0.3.0 accepts doesn't set `has_extended_syntax`, and a subtraction in it keeps its value.
+//! Invariant: a subtraction such as `n-1` keeps its value, although a name may contain a hyphen.
 
 use std::mem;
 
@@ -16,7 +16,6 @@ impl<'a> Parser<'a> {
     pub(super) fn joined_by(&mut self, sign: &str, part: Rule<'a>) -> Result<Vec<Expr>, QueryError> {
         let mut parts = vec![part(self)?];
         while self.take_sign(sign)? {
-            self.has_extended_syntax = true;
             parts.push(part(self)?);
         }
         Ok(parts)
@@ -41,7 +40,6 @@ impl<'a> Parser<'a> {
         if let Some((what, reason)) = conversion.mistake(&arguments) {
             return Err(QueryError::BadToken { at, what, reason });
         }
-        self.has_extended_syntax = true;
         self.costs.push((cost::of_conversion(conversion, &arguments), at));
         Ok(Expr::Convert(conversion, arguments))
     }
@@ -64,7 +62,6 @@ impl<'a> Parser<'a> {
 
     /// Parses from `CASE` to `END`.
     pub(super) fn case(&mut self) -> Result<Expr, QueryError> {
-        self.has_extended_syntax = true;
         self.nested(Self::case_body)
     }
 
@@ -113,7 +110,6 @@ impl<'a> Parser<'a> {
         self.costs.extend(joining.costs);
         (self.lexer, self.token) = (joining.lexer, joining.token);
         (self.at, self.nesting) = (joining.at, joining.nesting);
-        self.has_extended_syntax = true;
         Ok(with_names)
     }
 
@@ -133,7 +129,6 @@ impl<'a> Parser<'a> {
             && let Some(name) = self.lexer.numeric_name()
         {
             (self.token, self.at) = name;
-            self.has_extended_syntax = true;
             return Ok(());
         }
         self.advance().map(drop)

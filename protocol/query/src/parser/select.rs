@@ -50,7 +50,6 @@ impl Parser<'_> {
         let group_by_at = self.at;
         let group_by = self.group_by()?;
         let expected = match &condition {
-            _ if self.is_basic() => "AND, OR or the end",
             _ if !group_by.is_empty() => "a comma or the end",
             Some(_) => "AND, OR, GROUP BY or the end",
             None => "WHERE, GROUP BY or the end",
@@ -76,7 +75,6 @@ impl Parser<'_> {
         if !self.is_word("TOP") {
             return Ok(None);
         }
-        self.extension("TOP")?;
         self.advance()?;
         let top = self.whole_number()?;
         self.advance()?;
@@ -87,13 +85,6 @@ impl Parser<'_> {
         if self.take_sign("*")? {
             return Ok(Vec::new());
         }
-        if self.next_aggregate().is_some() {
-            self.extension("an aggregate")?;
-        }
-        if matches!(self.token, Token::Word(_)) && !self.is_word("FROM") {
-            self.extension("a list of what to select")?;
-        }
-        self.expect(!self.is_basic(), "*")?;
         self.item_list()
     }
 
@@ -141,24 +132,18 @@ impl Parser<'_> {
     }
 
     fn table(&mut self) -> Result<Table, QueryError> {
-        let (tables, parts) = if self.is_basic() {
-            ("devices or devices.modules", "modules")
-        } else {
-            ("devices, devices.modules or devices.jobs", "modules or jobs")
-        };
-        if !self.is_basic() && self.take_word(DEVICES_ALIAS)? {
+        if self.take_word(DEVICES_ALIAS)? {
             return Ok(Table::Devices);
         }
-        self.require_word("devices", tables)?;
+        self.require_word("devices", "devices, devices.modules or devices.jobs")?;
         if !self.take_sign(".")? {
             return Ok(Table::Devices);
         }
         if self.is_word("jobs") {
-            self.extension("devices.jobs")?;
             self.advance()?;
             return Ok(Table::Jobs);
         }
-        self.require_word("modules", parts)?;
+        self.require_word("modules", "modules or jobs")?;
         Ok(Table::Modules)
     }
 
@@ -166,7 +151,6 @@ impl Parser<'_> {
         if !self.is_word("GROUP") {
             return Ok(Vec::new());
         }
-        self.extension("GROUP BY")?;
         self.advance()?;
         self.require_word("BY", "BY")?;
         self.keys()

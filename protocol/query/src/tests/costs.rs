@@ -1,7 +1,7 @@
 //! The limit on the work for one row.
 
 use super::row;
-use crate::{Filter, Statement, parse};
+use crate::{Filter, Statement, parse_condition};
 
 const REFUSAL: &str = "more than 512 KiB for one row";
 
@@ -65,7 +65,7 @@ fn the_basic_subset_is_not_limited() {
         any_of("tags.site = tags.site", 600),
         format!("id IN [{}]", vec!["'d1'"; 3000].join(",")),
     ] {
-        assert!(parse(&query(&condition)).unwrap().matches(&row()));
+        assert!(parse_condition(&condition).unwrap().matches(&row()));
         assert!(Filter::parse(&condition).unwrap().matches(&row()));
         assert_eq!(Statement::parse(&query(&condition)).unwrap().cost(), 0);
     }

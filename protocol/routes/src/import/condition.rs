@@ -187,7 +187,7 @@ mod tests {
             ("{$room-1} = $my.name", "{[[$room-1]]} = [[$my.name]]"),
         ] {
             assert_eq!(translate(azure), expected);
-            assert!(!Expression::parse(expected).unwrap().paths().has_extended_syntax(), "{expected}");
+            assert!(Expression::parse(expected).is_ok(), "{expected}");
         }
         for same in [
             "",

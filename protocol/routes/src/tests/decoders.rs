@@ -39,12 +39,7 @@ fn decoded(format: &str, body: &[u8], birth: Option<&Birth>) -> Result<String, S
     let outgoing = Outgoing { topic: "spBv1.0/g/DDATA/e/d", payload: body, ..Outgoing::default() };
     let message = message(Origin::Topics, &outgoing.record(TimestampMs(0)));
     let mut outputs = Vec::new();
-    rules.evaluate_with(
-        &message,
-        Inputs { birth, ..Inputs::default() },
-        &mut outputs,
-        &mut Counts::default(),
-    );
+    rules.evaluate(&message, Inputs { birth, ..Inputs::default() }, &mut outputs, &mut Counts::default());
     match outputs[0].defect.clone() {
         Some(defect) => Err(defect),
         None => outputs[0].with_fields(|body| body.unwrap().member("b").unwrap().as_str().to_owned()),
@@ -93,7 +88,7 @@ fn a_flush_of_stored_sparkplug_values_has_an_output_for_each_value() {
     let outgoing = Outgoing { topic: "spBv1.0/g/DDATA/e/d", payload: &payload, ..Outgoing::default() };
     let (mut outputs, inputs) = (Vec::new(), Inputs { birth: Some(&birth), ..Inputs::default() });
     let message = message(Origin::Topics, &outgoing.record(TimestampMs(0)));
-    rules.evaluate_with(&message, inputs, &mut outputs, &mut Counts::default());
+    rules.evaluate(&message, inputs, &mut outputs, &mut Counts::default());
     assert_eq!((outputs.len(), &outputs[0].defect), (20_000, &None));
 }
 
@@ -224,7 +219,7 @@ fn templates_see_the_names_of_sparkplug_aliases() {
     let message = message(Origin::Topics, &outgoing.record(TimestampMs(0)));
     let mut outputs = Vec::new();
     let inputs = Inputs { birth: Some(&birth), ..Inputs::default() };
-    rules.evaluate_with(&message, inputs, &mut outputs, &mut Counts::default());
+    rules.evaluate(&message, inputs, &mut outputs, &mut Counts::default());
     let template = Template::parse("${$body.metrics[0].name ?? 'none'}").unwrap();
     assert_eq!(template.render(&outputs[0]).unwrap(), "t");
     // A stored output has no birth message.

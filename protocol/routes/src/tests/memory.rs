@@ -15,7 +15,7 @@ fn small_objects() -> String {
 
 fn outputs(route: &Value, body: &str, parse_bytes_max: usize) -> Vec<Output> {
     let (mut outputs, inputs) = (Vec::new(), Inputs { parse_bytes_max, ..Inputs::default() });
-    routes(json!([route])).evaluate_with(&telemetry(body), inputs, &mut outputs, &mut Counts::default());
+    routes(json!([route])).evaluate(&telemetry(body), inputs, &mut outputs, &mut Counts::default());
     outputs
 }
 
@@ -111,7 +111,7 @@ fn a_repeated_evaluation_counts_and_delivers_once() {
     let rules = routes(json!([{ "select": "1 AS one" }, { "condition": "$body.id = 1" }]));
     let (mut outputs, mut counts) = (Vec::new(), Counts::default());
     let inputs = Inputs { parse_bytes_max: 16 * LIMIT, ..Inputs::default() };
-    rules.evaluate_with(&telemetry(&small_objects()), inputs, &mut outputs, &mut counts);
+    rules.evaluate(&telemetry(&small_objects()), inputs, &mut outputs, &mut counts);
     let made: Vec<_> = outputs.iter().map(|output| (output.index, output.defect.is_some())).collect();
     assert_eq!(made, [(0, false), (1, false)]);
     let once = RouteCount { matched: 1, errors: 0 };
@@ -127,7 +127,7 @@ fn the_lists_of_a_sparkplug_payload_count() {
     let message = message(Origin::Topics, &outgoing.record(TimestampMs(0)));
     for (parse_bytes_max, reason) in [(LIMIT, "memory limit"), (16 * LIMIT, "a metric has no name")] {
         let (mut outputs, inputs) = (Vec::new(), Inputs { parse_bytes_max, ..Inputs::default() });
-        rules.evaluate_with(&message, inputs, &mut outputs, &mut Counts::default());
+        rules.evaluate(&message, inputs, &mut outputs, &mut Counts::default());
         assert!(outputs[0].defect.as_ref().unwrap().contains(reason), "{:?}", outputs[0].defect);
     }
 }

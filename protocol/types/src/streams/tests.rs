@@ -137,7 +137,7 @@ fn the_stored_form_with_origins_is_pinned() {
     let stored = [&head[..], &catalog().encode()[5..]].concat();
     assert_eq!(restored.encode(), stored);
     assert_eq!(StreamCatalog::decode(&stored).as_ref(), Some(&restored));
-    assert_eq!(restored.without_origins(), catalog());
+    assert_eq!(StreamCatalog { origins: Vec::new(), ..restored }, catalog());
 }
 
 #[test]
@@ -149,7 +149,8 @@ fn streams_keep_their_origins_and_unused_origins_are_forgotten() {
     (11..20).for_each(|time| catalog.begin_origin(time));
     assert_eq!([number - 1, number, number + 1].map(|number| catalog.origin_of(number)), [0, 10, 19]);
     assert_eq!(catalog.origins.len(), 2);
-    assert!(catalog.may_follow(&before) && !catalog.without_origins().may_follow(&before));
+    assert!(catalog.may_follow(&before));
+    assert!(!StreamCatalog { origins: Vec::new(), ..catalog }.may_follow(&before));
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn warn_of_callback_urls(plan: &Plan, notes: &mut Notes) {
     }
 }
 
-pub(super) fn has_hub_action(plan: &Plan, wanted: HubAction) -> bool {
+fn has_hub_action(plan: &Plan, wanted: HubAction) -> bool {
     let mut targets = plan
         .actions
         .iter()

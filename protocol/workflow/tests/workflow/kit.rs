@@ -41,7 +41,7 @@ pub fn compile(definition: &Json) -> Workflow {
     checked.workflows.remove(0)
 }
 
-/// Compiles as a deployment at feature level 4 does.
+/// Compiles as a new deployment does.
 pub fn compile_showing(definition: &Json) -> Workflow {
     let mut checked = check_text(&definition.to_string(), &Bindings { shows_responses: true, ..offline() });
     assert_eq!(checked.problems, []);
