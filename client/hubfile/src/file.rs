@@ -1,8 +1,10 @@
 //! [`HubFile`]: a parsed file, which relates the hub's errors and changes to its own lines and references.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use fleetline_settings::hub_file::{self, FileProblem, Report};
+use fleetline_settings::migration;
 use serde_json::{Map, Value};
 
 use crate::convert::convert;
@@ -16,6 +18,8 @@ use crate::tree::{Content, Node};
 pub struct HubFile {
     /// The sections by name, with all references resolved.
     pub sections: Map<String, Value>,
+    /// The fields that no longer exist. The sections still have them, because the hub migrates the file.
+    pub removed: Vec<FileProblem>,
     root: Node,
     errors: Vec<FileError>,
     /// The fields of [`HubFile::add_error`]. The hub would only repeat their errors in other words.
@@ -26,8 +30,14 @@ impl HubFile {
     /// Parses a file, and checks everything that needs no hub. It may be applied only if it has no [`HubFile::errors`].
     pub fn parse(text: &str, environment: &Environment<'_>) -> HubFile {
         let mut file = HubFile::unchecked(text, environment);
-        let problems: Vec<_> =
-            file.sections.iter().flat_map(|(name, value)| hub_file::problems(name, value)).collect();
+        let mut problems = Vec::new();
+        for (name, value) in &file.sections {
+            let mut value = Cow::Borrowed(value);
+            if migration::has_steps(name) {
+                file.removed.extend(migration::read_section(name, value.to_mut(), &|_| Vec::new()));
+            }
+            problems.extend(hub_file::problems(name, &value));
+        }
         file.errors = file.errors(&problems);
         file
     }
@@ -63,7 +73,7 @@ impl HubFile {
                 "expected a map of sections, each as `NAME:` with its entries below",
             )),
         }
-        HubFile { sections, root, errors, unreadable: Vec::new() }
+        HubFile { sections, removed: Vec::new(), root, errors, unreadable: Vec::new() }
     }
 
     /// Records an error that the caller has found in a field, such as a directory that can't be read.
@@ -81,6 +91,11 @@ impl HubFile {
         errors.sort();
         errors.dedup();
         errors
+    }
+
+    /// The line and the text of an edit that a hub has asked for.
+    pub fn locate_edit(&self, edit: &FileProblem) -> Option<FileError> {
+        self.locate([&edit.section, &edit.name, &edit.place], &edit.text)
     }
 
     /// The error for a field, unless it only follows from an earlier error in that field.

@@ -54,21 +54,6 @@ pub struct Field {
     pub form: Form,
 }
 
-/// A line of [`crate::Setting::lines`]. [`crate::FieldHelp`] has more details.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
-    /// The nesting depth, from 0.
-    pub depth: usize,
-    /// The field's name, with `[]` for a list, or a placeholder in capitals.
-    pub name: String,
-    /// Whether the field is required.
-    pub is_needed: bool,
-    /// Whether the field is a secret or consists of secrets. The CLI fills it in if it is omitted.
-    pub is_key: bool,
-    /// The field's description. Empty for a placeholder.
-    pub purpose: &'static str,
-}
-
 impl Field {
     pub(crate) fn has_name(&self, name: &str) -> bool {
         self.name == name || (!self.also.is_empty() && self.also == name)

@@ -22,12 +22,10 @@ pub use self::entries::{merge, split};
 pub use self::report::{
     Change, ChangeAction, EntryName, ExportPage, Failure, FieldChange, FileProblem, Report,
 };
+use crate::migration::FORMER_RULES;
 use crate::schema::{Kind, Schema};
 use crate::unknown_fields::{self, Input};
 use crate::{Problem, SETTINGS, Setting};
-
-#[doc(hidden)]
-pub use crate::compat::LEVEL;
 
 /// The largest request that plans or applies a file.
 pub const REQUEST_BYTES_MAX: usize = 32 << 20;
@@ -132,11 +130,16 @@ pub fn checked_entry(section: &Setting, name: &str, value: Value) -> Result<Valu
     if name.len() > NAME_BYTES_MAX {
         problems.push(Problem::new("", format!("the name is longer than {NAME_BYTES_MAX} bytes")));
     }
+    let is_app = section.name == apps::FUNCTION_APPS.name;
+    let former = value.as_object_mut().filter(|_| is_app).and_then(|fields| fields.remove(FORMER_RULES));
     item.parse_texts(&mut value);
     item.validate(&value, "", &mut problems);
     if source_form(section.name).is_some() && value["source"].is_object() {
         problems.retain(|problem| problem.place != "source");
     }
     item.normalize(&mut value);
+    if let Some(former) = former {
+        value[FORMER_RULES] = former;
+    }
     if problems.is_empty() { Ok(value) } else { Err(problems) }
 }

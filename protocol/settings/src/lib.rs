@@ -18,7 +18,6 @@
 
 pub mod actions;
 pub mod checks;
-mod compat;
 pub mod definitions;
 mod form;
 mod help;
@@ -26,6 +25,7 @@ pub mod hub_file;
 mod json_schema;
 #[doc(hidden)]
 pub mod macros;
+pub mod migration;
 mod problem;
 mod schema;
 mod secrets;
@@ -38,7 +38,7 @@ pub mod url_credentials;
 mod validate;
 
 pub use definitions::{SETTINGS, find};
-pub use form::{Field, Form, Line};
+pub use form::{Field, Form};
 pub use help::FieldHelp;
 pub use problem::Problem;
 pub use schema::{Check, Choice, Property, Schema};

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::form::{Form, Line};
+use crate::form::Form;
 use crate::help::FieldHelp;
 use crate::problem::Problem;
 use crate::schema::Schema;
@@ -42,7 +42,7 @@ struct Rules {
 }
 
 /// The most calls of [`Setting::needs_level`] for one setting.
-const LEVEL_REQUIREMENTS_MAX: usize = 12;
+const LEVEL_REQUIREMENTS_MAX: usize = 4;
 
 /// The feature level that a cluster must have before it stores some values of a setting, because older nodes would ignore them.
 #[derive(Clone, Copy, Debug)]
@@ -279,18 +279,6 @@ impl<T> Setting<T> {
         let mut out = Vec::new();
         self.rules.schema.list_fields(0, "", &mut out);
         out
-    }
-
-    /// A summary of [`Setting::fields`].
-    pub fn lines(&self) -> Vec<Line> {
-        let line = |FieldHelp { depth, name, is_required, is_secret, purpose, .. }| Line {
-            depth,
-            name,
-            is_needed: is_required,
-            is_key: is_secret,
-            purpose,
-        };
-        self.fields().into_iter().map(line).collect()
     }
 
     /// The JSON Schema of the value.

@@ -37,7 +37,7 @@ fn examples_are_valid() {
         let value = whole(setting.name);
         assert_eq!(problems(setting.name, &value), [""; 0], "{}", setting.name);
         assert_eq!(setting.without_keys(&value), example(setting), "{}", setting.name);
-        assert!(!setting.lines().is_empty() && find(setting.name).is_some());
+        assert!(!setting.fields().is_empty() && find(setting.name).is_some());
     }
 }
 

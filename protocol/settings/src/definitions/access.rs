@@ -1,9 +1,8 @@
 //! The setting `access`: IP rules, the TLS version and host names. `broker/access` has its Rust type and enforces it.
 
-use fleetline_types::Feature;
 use serde_json::{Value, json};
 
-use crate::{LevelRequirement, Property, Schema, Setting, checks, object};
+use crate::{Property, Schema, Setting, checks, object};
 
 /// Restrictions on all connections of devices and services.
 pub const ACCESS: Setting = Setting::new(
@@ -26,12 +25,7 @@ pub const ACCESS: Setting = Setting::new(
   "hostNames": ["hub.example.com"]
 }"#,
 )
-.on_write(keep_refusal)
-.needs_level(LevelRequirement {
-    level: Feature::PolicyOptions.level(),
-    feature: "refusals of empty lists",
-    applies_to: |access| access.get(REFUSE_EMPTY_LISTS).is_some(),
-});
+.on_write(keep_refusal);
 
 const REFUSE_EMPTY_LISTS: &str = "refuseEmptyLists";
 

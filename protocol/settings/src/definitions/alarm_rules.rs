@@ -7,14 +7,13 @@ mod warnings;
 use std::collections::BTreeMap;
 
 use fleetline_query::{Expression, Filter, InvalidQuery};
-use fleetline_types::Feature;
 use fleetline_values::Unit;
 use serde_json::Value;
 
 use super::readings::{MappingOptions, ParsedMapping};
 use super::routing::{Decode, InvalidField};
 use crate::form::join;
-use crate::{LevelRequirement, Problem, Schema, Setting, checks, setting_enum, setting_struct};
+use crate::{Problem, Schema, Setting, checks, setting_enum, setting_struct};
 
 /// The most rules of a hub.
 pub const RULES_MAX: usize = 100;
@@ -41,20 +40,7 @@ pub const ALARM_RULES: Setting<BTreeMap<String, AlarmRule>> = Setting::new(
   "hot": { "when": "$body.temp > 80", "for": 300, "clear": "$body.temp < 75", "clearFor": 60, "severity": "critical" }
 }"#,
 )
-.with_check(check_kinds)
-.needs_level(LevelRequirement {
-    level: Feature::Alarms.level(),
-    feature: "alarm rules",
-    applies_to: |rules| rules.as_object().is_some_and(|rules| !rules.is_empty()),
-})
-.needs_level(LevelRequirement {
-    level: Feature::AlarmReadings.level(),
-    feature: "alarm rules with topic, decode, each, series or time",
-    applies_to: |rules| {
-        let mut rules = rules.as_object().into_iter().flat_map(|rules| rules.values());
-        rules.any(|rule| ["topic", "decode", "each", "series", "time"].iter().any(|field| rule.get(field).is_some()))
-    },
-});
+.with_check(check_kinds);
 
 setting_struct! {
     /// A threshold on the messages of devices, or a limit on their silence.
@@ -281,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_form_is_pinned_and_needs_level_4() {
+    fn the_stored_form_is_pinned() {
         let stored = json!({
             "hot": { "target": "tags.a = 1", "when": "a", "for": 1, "clear": "b", "clearFor": 2, "severity": "critical" },
             "silent": { "silentFor": 10, "grace": 0, "severity": "info", "description": "text" },
@@ -289,13 +275,10 @@ mod tests {
         assert!(ALARM_RULES.problems(&stored).is_empty());
         assert_eq!(json!(ALARM_RULES.decode(stored.to_string().as_bytes()).unwrap()), stored);
         assert_eq!(ALARM_RULES.to_stored(stored.clone(), &Value::Null), stored);
-        assert!(ALARM_RULES.unmet_level(&stored, 3).is_some());
-        assert!(ALARM_RULES.unmet_level(&json!({}), 3).is_none());
-        assert!(ALARM_RULES.unmet_level(&stored, 4).is_none());
     }
 
     #[test]
-    fn the_options_of_readings_are_pinned_and_need_level_5() {
+    fn the_options_of_readings_are_pinned() {
         for (field, value) in [
             ("topic", "a/#"),
             ("decode", "cbor"),
@@ -306,10 +289,6 @@ mod tests {
             let stored = json!({ "r": { "when": "a", "severity": "info", field: value } });
             assert!(ALARM_RULES.problems(&stored).is_empty());
             assert_eq!(ALARM_RULES.to_stored(stored.clone(), &Value::Null), stored);
-            assert!(
-                ALARM_RULES.unmet_level(&stored, 4).is_some()
-                    && ALARM_RULES.unmet_level(&stored, 5).is_none()
-            );
         }
     }
 }

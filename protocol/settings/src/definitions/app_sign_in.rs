@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_types::Feature;
 use fleetline_values::Unit;
 use serde_json::Value;
 
-use crate::{LevelRequirement, Problem, Schema, Setting, checks, setting_struct};
+use crate::{Problem, Schema, Setting, checks, setting_struct};
 
 /// The sign-in of each app, by the app's name. The app need not exist yet.
 pub const APP_SIGN_IN: Setting<BTreeMap<String, AppSignIn>> = Setting::new(
@@ -16,8 +15,7 @@ pub const APP_SIGN_IN: Setting<BTreeMap<String, AppSignIn>> = Setting::new(
 )
 .with_remarks(
     "Users sign in at the provider in the setting oidc. Register a client there for each app, with the redirect URI \
-     https://APP.HOST/.auth/login/oidc/callback. Every change to this setting signs out the users of all apps. Needs \
-     feature level 4.",
+     https://APP.HOST/.auth/login/oidc/callback. Every change to this setting signs out the users of all apps.",
 )
 .with_example(
     r#"{
@@ -25,12 +23,7 @@ pub const APP_SIGN_IN: Setting<BTreeMap<String, AppSignIn>> = Setting::new(
   "shop": { "clientId": "shop", "allow": ["*"], "publicFunctions": ["status"] }
 }"#,
 )
-.with_check(check_clients)
-.needs_level(LevelRequirement {
-    level: Feature::AppSignIn.level(),
-    feature: "function apps with sign-in",
-    applies_to: |apps| apps.as_object().is_some_and(|apps| !apps.is_empty()),
-});
+.with_check(check_clients);
 
 setting_struct! {
     /// The sign-in of one app.

@@ -38,8 +38,7 @@ const AUTHORITY: Schema = object![
     ),
     Property::new(
         "devices",
-        "Restricts the CA to these device IDs, or prefixes that end in `*`. If empty, it covers all devices. Release \
-         0.1.0 ignores this field.",
+        "Restricts the CA to these device IDs, or prefixes that end in `*`. If empty, it covers all devices.",
         Schema::list(&Schema::text(checks::devices), Schema::UNLIMITED),
     ),
     Property::new(

@@ -1,10 +1,9 @@
 //! The setting `cloud-to-device`: how long messages wait for their devices. The leader of a device's partition applies it.
 
-use fleetline_types::Feature;
 use fleetline_values::Unit;
 use serde_json::Value;
 
-use crate::{LevelRequirement, Problem, Schema, Setting, setting_struct};
+use crate::{Problem, Schema, Setting, setting_struct};
 
 const DAY_SECS: u64 = 24 * 60 * 60;
 const DEFAULT_MAX_SECS: u64 = 30 * DAY_SECS;
@@ -16,12 +15,7 @@ pub const CLOUD_TO_DEVICE: Setting<CloudToDevice> =
     Setting::new("cloud-to-device", "how long messages wait for their devices", CloudToDevice::SCHEMA)
         .with_remarks("A change applies to new messages. Messages that already wait keep their expiry time.")
         .with_example(r#"{ "defaultTtlSeconds": 172800, "maxTtlSeconds": 7776000 }"#)
-        .with_check(check_default)
-        .needs_level(LevelRequirement {
-            level: Feature::WaitingWork.level(),
-            feature: "the lifetimes of cloud-to-device messages",
-            applies_to: |value| !value["defaultTtlSeconds"].is_null() || !value["maxTtlSeconds"].is_null(),
-        });
+        .with_check(check_default);
 
 setting_struct! {
     /// The value of [`CLOUD_TO_DEVICE`].

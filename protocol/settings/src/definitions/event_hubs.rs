@@ -4,9 +4,9 @@
 //! `topic-streams`. Messages of devices don't: they go to the partition that holds the device.
 
 use fleetline_types::key_hash::azure_partition;
-use fleetline_types::{Feature, PartitionId, partition_of_key};
+use fleetline_types::{PartitionId, partition_of_key};
 
-use crate::{LevelRequirement, Schema, Setting, setting_enum, setting_struct};
+use crate::{Schema, Setting, setting_enum, setting_struct};
 
 /// The behavior of the Event Hubs endpoint.
 pub const EVENT_HUBS: Setting<EventHubsSettings> = Setting::new(
@@ -19,12 +19,7 @@ pub const EVENT_HUBS: Setting<EventHubsSettings> = Setting::new(
              consumers catch up first if the order within a key matters.",
 )
 .with_example(r#"{ "partitionKeyHash": "azure" }"#)
-.in_new_hubs(r#"{"partitionKeyHash":"azure"}"#)
-.needs_level(LevelRequirement {
-    level: Feature::EventHubsOptions.level(),
-    feature: "the options for Event Hubs",
-    applies_to: |_| true,
-});
+.in_new_hubs(r#"{"partitionKeyHash":"azure"}"#);
 
 setting_struct! {
     /// The value of [`EVENT_HUBS`].
@@ -41,7 +36,7 @@ setting_struct! {
 setting_enum! {
     /// How a partition key selects a partition.
     pub enum KeyHash {
-        /// The hash that places devices. Releases up to 0.2.0 have only this hash.
+        /// The hash that places devices.
         DeviceId,
         /// The hash of Azure Event Hubs, which the buffered producers of its SDKs also compute.
         Azure,

@@ -1,9 +1,8 @@
 //! The setting `fleet`: twin indexes, the hosts of import and export jobs, and the keys that sign firmware updates.
 
-use fleetline_types::Feature;
 use x509_parser::pem::parse_x509_pem;
 
-use crate::{LevelRequirement, Schema, Setting, checks, setting_struct};
+use crate::{Schema, Setting, checks, setting_struct};
 
 /// The maximum number of declared indexes.
 pub const INDEXES_MAX: usize = 16;
@@ -25,12 +24,7 @@ pub const FLEET: Setting<FleetSettings> = Setting::new(
   "indexes": ["properties.reported.firmware.version"],
   "containerHosts": ["backups.blob.core.windows.net"]
 }"#,
-)
-.needs_level(LevelRequirement {
-    level: Feature::Fleet.level(),
-    feature: "the options for fleet management",
-    applies_to: |_| true,
-});
+);
 
 setting_struct! {
     /// The value of [`FLEET`].

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_types::Feature;
 use fleetline_values::Unit;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::{LevelRequirement, Schema, Setting, checks, setting_struct};
+use crate::{Schema, Setting, checks, setting_struct};
 
 /// Issuers by the name of their CA in the setting `authorities`.
 pub const ISSUERS: Setting<BTreeMap<String, Issuer>> = Setting::new(
@@ -17,14 +16,9 @@ pub const ISSUERS: Setting<BTreeMap<String, Issuer>> = Setting::new(
 )
 .with_remarks(
     "An issuer's certificate is the CA of the same name in the setting authorities. `fleetline enroll issuer NAME` \
-     creates both. Needs feature level 3.",
+     creates both.",
 )
-.with_example(r#"{ "operations": { "validDays": 30 } }"#)
-.needs_level(LevelRequirement {
-    level: Feature::Provisioning.level(),
-    feature: "certificate issuers",
-    applies_to: |issuers| issuers.as_object().is_some_and(|issuers| !issuers.is_empty()),
-});
+.with_example(r#"{ "operations": { "validDays": 30 } }"#);
 
 setting_struct! {
     /// A CA that issues certificates to devices.

@@ -1,20 +1,14 @@
 //! The setting `kafka`: how Kafka clients create topics. `broker/frontends/kafka` applies it.
 
-use fleetline_types::Feature;
 use fleetline_types::streams::{STREAM_PARTITIONS_DEFAULT, STREAM_PARTITIONS_MAX};
 
-use crate::{LevelRequirement, Schema, Setting, setting_struct};
+use crate::{Schema, Setting, setting_struct};
 
 /// The behavior of the Kafka endpoint.
 pub const KAFKA: Setting<KafkaSettings> =
     Setting::new("kafka", "the creation of topics by Kafka clients", KafkaSettings::SCHEMA)
         .with_remarks("With autoCreateTopics, a misspelled topic name creates a stream too.")
-        .with_example(r#"{ "autoCreateTopics": true, "defaultPartitions": 2 }"#)
-        .needs_level(LevelRequirement {
-            level: Feature::KafkaExtensions.level(),
-            feature: "the options for Kafka clients",
-            applies_to: |value| !value["autoCreateTopics"].is_null() || !value["defaultPartitions"].is_null(),
-        });
+        .with_example(r#"{ "autoCreateTopics": true, "defaultPartitions": 2 }"#);
 
 setting_struct! {
     /// The value of [`KAFKA`].

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use fleetline_iothub::connection_string::ConnectionString;
-use fleetline_types::Feature;
 use serde_json::Value;
 
-use crate::{LevelRequirement, Problem, Schema, Setting, checks, setting_struct};
+use crate::{Problem, Schema, Setting, checks, setting_struct};
 
 /// The other hubs, and this hub's own weight.
 pub const LINKED_HUBS: Setting<LinkedHubs> = Setting::new(
@@ -16,7 +15,7 @@ pub const LINKED_HUBS: Setting<LinkedHubs> = Setting::new(
 )
 .with_remarks(
     "A device whose enrollment names no hub is allocated by the weights, and may move to a new hub when it \
-             registers again. Needs feature level 3.",
+             registers again.",
 )
 .with_example(
     r#"{
@@ -24,12 +23,7 @@ pub const LINKED_HUBS: Setting<LinkedHubs> = Setting::new(
   "hubs": { "west": { "host": "west.example.com", "weight": 1 } }
 }"#,
 )
-.with_check(check_distinct_hosts)
-.needs_level(LevelRequirement {
-    level: Feature::Provisioning.level(),
-    feature: "linked hubs",
-    applies_to: |value| value["hubs"].as_object().is_some_and(|hubs| !hubs.is_empty()),
-});
+.with_check(check_distinct_hosts);
 
 const WEIGHT: Schema = Schema::number(0..=1000);
 

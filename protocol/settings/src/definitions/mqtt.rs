@@ -1,9 +1,8 @@
 //! The setting `mqtt`: limits and behavior of the MQTT broker. The MQTT front end and the topics service enforce it.
 
-use fleetline_types::Feature;
 use fleetline_values::Unit;
 
-use crate::{LevelRequirement, Schema, Setting, setting_enum, setting_struct};
+use crate::{Schema, Setting, setting_enum, setting_struct};
 
 /// Limits and behavior of the MQTT broker.
 pub const MQTT: Setting<MqttSettings> = Setting::new(
@@ -21,22 +20,7 @@ pub const MQTT: Setting<MqttSettings> = Setting::new(
   "sharedSubscriptions": "workQueue"
 }"#,
 )
-.in_new_hubs(r#"{"sharedSubscriptions":"workQueue"}"#)
-.needs_level(LevelRequirement {
-    level: Feature::MqttOptions.level(),
-    feature: "the options of the MQTT broker",
-    applies_to: |_| true,
-})
-.needs_level(LevelRequirement {
-    level: Feature::MqttBacklogs.level(),
-    feature: "the limits of waiting MQTT messages",
-    applies_to: |value| !value["maxQueuedMessages"].is_null() || !value["maxQueuedBytes"].is_null(),
-})
-.needs_level(LevelRequirement {
-    level: Feature::CompatibilityOptions.level(),
-    feature: "control characters in MQTT messages",
-    applies_to: |value| value["allowControlCharacters"] == true,
-});
+.in_new_hubs(r#"{"sharedSubscriptions":"workQueue"}"#);
 
 setting_struct! {
     /// The value of [`MQTT`].

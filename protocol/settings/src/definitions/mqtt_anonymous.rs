@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_types::Feature;
 use serde_json::Value;
 
-use crate::{LevelRequirement, Problem, Schema, Setting, checks, setting_struct};
+use crate::{Problem, Schema, Setting, checks, setting_struct};
 
 /// Rules by name. Without a rule, anonymous clients are refused.
 pub const MQTT_ANONYMOUS: Setting<BTreeMap<String, AnonymousRule>> = Setting::new(
@@ -15,7 +14,7 @@ pub const MQTT_ANONYMOUS: Setting<BTreeMap<String, AnonymousRule>> = Setting::ne
 )
 .with_remarks(
     "An anonymous client is accepted if a rule applies to its address, and it gets the permissions of all such rules. In \
-     a filter, %c is its client ID. A deny rule always wins. Needs feature level 3.",
+     a filter, %c is its client ID. A deny rule always wins.",
 )
 .with_example(
     r#"{
@@ -23,12 +22,7 @@ pub const MQTT_ANONYMOUS: Setting<BTreeMap<String, AnonymousRule>> = Setting::ne
   "public": { "networks": ["0.0.0.0/0", "::/0"], "subscribe": ["weather/#"], "denySubscribe": ["weather/raw/#"] }
 }"#,
 )
-.with_check(check_networks)
-.needs_level(LevelRequirement {
-    level: Feature::MqttAccessRules.level(),
-    feature: "anonymous clients",
-    applies_to: |rules| rules.as_object().is_some_and(|rules| !rules.is_empty()),
-});
+.with_check(check_networks);
 
 const FILTERS: Schema = Schema::list(&Schema::text(checks::any_topic_filter), 100);
 

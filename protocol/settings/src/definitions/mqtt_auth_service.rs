@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_types::Feature;
 use fleetline_values::Unit;
 use serde_json::Value;
 
 use super::routing::{authority, header_name, header_value, http_url};
-use crate::{LevelRequirement, Problem, Schema, Setting, checks, setting_enum, setting_struct};
+use crate::{Problem, Schema, Setting, checks, setting_enum, setting_struct};
 
 /// The service. Without a URL there is none.
 pub const MQTT_AUTH_SERVICE: Setting<AuthServiceSetting> = Setting::new(
@@ -17,7 +16,7 @@ pub const MQTT_AUTH_SERVICE: Setting<AuthServiceSetting> = Setting::new(
 )
 .with_remarks(
     "The hub calls the service for user names that are not stored MQTT clients. Responses have the format of EMQX 5. \
-     Needs feature level 4.",
+    ",
 )
 .with_example(
     r#"{
@@ -27,17 +26,7 @@ pub const MQTT_AUTH_SERVICE: Setting<AuthServiceSetting> = Setting::new(
   "revocationSeconds": 300
 }"#,
 )
-.with_check(check_user_name_is_sent)
-.needs_level(LevelRequirement {
-    level: Feature::MqttAuthService.level(),
-    feature: "logins through an authentication service",
-    applies_to: |value| value["url"].as_str().is_some_and(|url| !url.is_empty()),
-})
-.needs_level(LevelRequirement {
-    level: Feature::MqttAuthOptions.level(),
-    feature: "logins with checkOnlyAtLogin",
-    applies_to: |value| value["checkOnlyAtLogin"] == true,
-});
+.with_check(check_user_name_is_sent);
 
 const FILTERS: Schema = Schema::list(&Schema::text(checks::any_topic_filter), 100);
 

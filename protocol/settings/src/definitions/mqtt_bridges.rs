@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_types::Feature;
-
-use crate::{LevelRequirement, Schema, Setting, checks, setting_enum, setting_struct};
+use crate::{Schema, Setting, checks, setting_enum, setting_struct};
 
 /// Bridges by name.
 pub const MQTT_BRIDGES: Setting<BTreeMap<String, MqttBridge>> = Setting::new(
@@ -24,20 +22,7 @@ pub const MQTT_BRIDGES: Setting<BTreeMap<String, MqttBridge>> = Setting::new(
     "to": [ { "filter": "orders/plant-7/#" } ]
   }
 }"#,
-)
-.needs_level(LevelRequirement {
-    level: Feature::BridgeState.level(),
-    feature: "the option restoreImports of MQTT bridges",
-    applies_to: |bridges| bridges.as_object().is_some_and(|all| all.values().any(|bridge| bridge["restoreImports"] == true)),
-})
-.needs_level(LevelRequirement {
-    level: Feature::CompatibilityOptions.level(),
-    feature: "fixed protocols of MQTT bridges",
-    applies_to: |bridges| {
-        let is_fixed = |protocol: &str| protocol != "auto";
-        bridges.as_object().is_some_and(|all| all.values().any(|bridge| bridge["protocol"].as_str().is_some_and(is_fixed)))
-    },
-});
+);
 
 setting_struct! {
     /// A bridge to another broker.

@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_types::Feature;
-use serde_json::Value;
-
-use crate::{LevelRequirement, Schema, Setting, checks, setting_struct};
+use crate::{Schema, Setting, checks, setting_struct};
 
 /// Groups by name.
 pub const MQTT_GROUPS: Setting<BTreeMap<String, ClientGroup>> = Setting::new(
@@ -22,12 +19,7 @@ pub const MQTT_GROUPS: Setting<BTreeMap<String, ClientGroup>> = Setting::new(
   "pumps": { "where": "attributes.kind = 'pump'", "publish": ["site/%{site}/pump/%u/#"], "subscribe": ["site/%{site}/orders"] },
   "north": { "where": "attributes.site IN ['n1', 'n2'] AND attributes.kind = 'screen'", "subscribe": ["site/%{site}/#"] }
 }"#,
-)
-.needs_level(LevelRequirement {
-    level: Feature::MqttAccessRules.level(),
-    feature: "deny rules",
-    applies_to: has_deny_rules,
-});
+);
 
 setting_struct! {
     /// The MQTT clients that meet a condition, and their permissions.
@@ -39,16 +31,11 @@ setting_struct! {
         pub publish: Vec<String> => Schema::list(&Schema::text(checks::topic_filter), 100),
         /// Topic filters that members may subscribe to.
         pub subscribe: Vec<String> => Schema::list(&Schema::text(checks::topic_filter), 100),
-        /// Topic filters that members may never publish to. Needs feature level 3.
+        /// Topic filters that members may never publish to.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub deny_publish: Vec<String> => Schema::list(&Schema::text(checks::any_topic_filter), 100),
-        /// Topic filters whose messages members never receive. Needs feature level 3.
+        /// Topic filters whose messages members never receive.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub deny_subscribe: Vec<String> => Schema::list(&Schema::text(checks::any_topic_filter), 100),
     }
-}
-
-fn has_deny_rules(groups: &Value) -> bool {
-    let denies = |group: &Value| !group["denyPublish"][0].is_null() || !group["denySubscribe"][0].is_null();
-    groups.as_object().is_some_and(|groups| groups.values().any(denies))
 }

@@ -1,9 +1,8 @@
 //! The setting `oidc`, stored as `sign-in`: an OpenID Connect identity provider. `broker/access` has its Rust type and enforces it.
 
-use fleetline_types::Feature;
 use serde_json::{Value, json};
 
-use crate::{LevelRequirement, Problem, Property, Schema, Setting, checks, object, one_of};
+use crate::{Problem, Property, Schema, Setting, checks, object, one_of};
 
 /// The identity provider, and the roles that its claims map to.
 pub const OIDC: Setting = Setting::new(
@@ -26,12 +25,7 @@ pub const OIDC: Setting = Setting::new(
                 "roles": { "billing": ["IoT Hub Data Reader", "Azure Event Hubs Data Receiver"] } }
 }"#,
 )
-.with_check(check_dependent_fields)
-.needs_level(LevelRequirement {
-    level: Feature::PolicyOptions.level(),
-    feature: "claims that map to policies",
-    applies_to: |oidc| ["people", "services"].iter().any(|part| oidc[part].get("policies").is_some()),
-});
+.with_check(check_dependent_fields);
 
 const SCHEMA: Schema = object![
     Property::new(

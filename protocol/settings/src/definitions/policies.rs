@@ -1,10 +1,9 @@
 //! The setting `policies`: shared access policies. `broker/access` has their Rust type and enforces them.
 
-use fleetline_types::Feature;
 use serde_json::{Value, json};
 
 use crate::short_keys::is_short_policy_key;
-use crate::{LevelRequirement, Problem, Property, Schema, Setting, checks, object, one_of};
+use crate::{Problem, Property, Schema, Setting, checks, object, one_of};
 
 /// Shared access policies by name.
 pub const POLICIES: Setting = Setting::new(
@@ -26,24 +25,6 @@ pub const POLICIES: Setting = Setting::new(
     check_owner_remains(policies, out);
     check_text_keys(policies, out);
     check_streams(policies, out);
-})
-.needs_level(LevelRequirement {
-    level: Feature::NamedStreams.level(),
-    feature: "policies that are restricted to streams",
-    applies_to: |policies| policies.as_object().is_some_and(|all| all.values().any(has_streams)),
-})
-.needs_level(LevelRequirement {
-    level: Feature::PolicyOptions.level(),
-    feature: "more than 16 policies",
-    applies_to: |policies| policies.as_object().is_some_and(|all| all.len() > 16),
-})
-.needs_level(LevelRequirement {
-    level: Feature::PolicyOptions.level(),
-    feature: "policies with the action audit/read",
-    applies_to: |policies| {
-        let mut all = policies.as_object().into_iter().flat_map(|all| all.values());
-        all.any(|policy| actions(policy).any(|name| name.trim_start_matches('!') == "audit/read"))
-    },
 });
 
 const RIGHT: Schema = one_of![
@@ -181,22 +162,19 @@ mod tests {
     }
 
     #[test]
-    fn auditors_and_many_policies_need_level_5() {
+    fn auditors_and_many_policies_are_valid() {
         let mut auditor = with(&[], &[]);
         let many: Value = (0..256).map(|number| (format!("p{number}"), auditor["owner"].clone())).collect();
         auditor["app"]["actions"] = json!(["audit/read"]);
         for value in [auditor, many] {
             assert!(POLICIES.problems(&value).is_empty());
-            assert!(POLICIES.unmet_level(&value, 4).is_some() && POLICIES.unmet_level(&value, 5).is_none());
         }
     }
 
     #[test]
-    fn a_policy_for_streams_needs_level_3_and_has_no_other_permission() {
+    fn a_policy_for_streams_has_no_other_permission() {
         let valid = with(&["serviceConnect"], &["alarms", "plant-*", "*"]);
         assert!(POLICIES.problems(&valid).is_empty());
-        assert!(POLICIES.unmet_level(&valid, 2).is_some() && POLICIES.unmet_level(&valid, 3).is_none());
-        assert!(POLICIES.unmet_level(&with(&["serviceConnect"], &[]), 2).is_none());
         assert_eq!(POLICIES.problems(&with(&["registryWrite", "serviceConnect"], &["alarms"])).len(), 1);
         assert_eq!(POLICIES.problems(&with(&["serviceConnect"], &["a/b", "", "*a"])).len(), 3);
     }

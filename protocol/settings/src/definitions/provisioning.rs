@@ -1,20 +1,14 @@
 //! The setting `provisioning`: the configuration of the provisioning service. Enrollments have their own API.
 
 use fleetline_dps::names::check_scope;
-use fleetline_types::Feature;
 
-use crate::{LevelRequirement, Schema, Setting, setting_struct};
+use crate::{Schema, Setting, setting_struct};
 
 /// The configuration of the provisioning service.
 pub const PROVISIONING: Setting<ProvisioningSettings> =
     Setting::new("provisioning", "device provisioning", ProvisioningSettings::SCHEMA)
         .with_remarks("Manage enrollments with `fleetline enroll`.")
-        .with_example(r#"{ "scopes": ["0ne00000A1B"] }"#)
-        .needs_level(LevelRequirement {
-            level: Feature::Provisioning.level(),
-            feature: "provisioning settings",
-            applies_to: |_| true,
-        });
+        .with_example(r#"{ "scopes": ["0ne00000A1B"] }"#);
 
 setting_struct! {
     /// The configuration of the provisioning service.

@@ -15,7 +15,6 @@ mod windows;
 
 use std::collections::BTreeMap;
 
-use fleetline_types::Feature;
 use fleetline_values::parse_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -29,7 +28,7 @@ pub use postgres_url::{PostgresAddress, PostgresTls};
 pub(super) use validation::{authority, header_name, header_value, http_url};
 pub use webhook_templates::{Piece, Place, has_relative_segment};
 
-use crate::{LevelRequirement, Schema, Setting, checks, one_of, setting_enum, setting_struct};
+use crate::{Schema, Setting, checks, one_of, setting_enum, setting_struct};
 
 /// The name of the built-in endpoint, and of the named stream behind it.
 pub const BUILT_IN: &str = "events";
@@ -43,14 +42,13 @@ const TIME_RULES: &str = "timeRules";
 const START_MARGIN_MS: u64 = 5_000;
 
 /// Routes, endpoints and enrichments.
-pub const ROUTING: Setting<Routing> = Setting::new(
-    "routing",
-    "message routes, their endpoints and enrichments",
-    Routing::SCHEMA,
-)
-.with_remarks("A changed route applies to new messages. Waiting messages keep the routes of their time.")
-.with_example(
-    r#"{
+pub const ROUTING: Setting<Routing> =
+    Setting::new("routing", "message routes, their endpoints and enrichments", Routing::SCHEMA)
+        .with_remarks(
+            "A changed route applies to new messages. Waiting messages keep the routes of their time.",
+        )
+        .with_example(
+            r#"{
   "routes": [
     { "name": "hot", "source": "DeviceMessages", "endpointNames": ["pager"],
       "condition": "$body.temp > 80 AND $twin.tags.site = 'b'" },
@@ -62,77 +60,9 @@ pub const ROUTING: Setting<Routing> = Setting::new(
     "db": { "kind": "postgres", "url": "postgres://hub@db.example/plant", "table": "power" }
   }
 }"#,
-)
-.with_check(validation::check)
-.on_write(update_built_in_endpoint)
-.needs_level(LevelRequirement {
-    level: Feature::Routes.level(),
-    feature: "message routes",
-    applies_to: |_| true,
-})
-.needs_level(LevelRequirement {
-    level: Feature::RouteSyntax.level(),
-    feature: "expressions with ??, ||, conversions, CASE, wildcards, names as in $body.3303 or sensor-01, or capitals as in $twin.Tags",
-    applies_to: expressions::has_extended_syntax,
-})
-.needs_level(LevelRequirement {
-    level: Feature::AlarmEvents.level(),
-    feature: "routes with the source AlarmEvents",
-    applies_to: |routing| {
-        routing["routes"].as_array().into_iter().flatten().any(|route| route["source"] == "AlarmEvents")
-    },
-})
-.needs_level(LevelRequirement {
-    level: Feature::RouteDecoders.level(),
-    feature: "routes with decode",
-    applies_to: |routing| {
-        routing["routes"].as_array().into_iter().flatten().any(|route| route["decode"].is_string())
-    },
-})
-.needs_level(LevelRequirement {
-    level: Feature::RouteWindows.level(),
-    feature: "routes with window",
-    applies_to: |routing| {
-        routing["routes"].as_array().into_iter().flatten().any(|route| !validation::is_unset(&route["window"]))
-    },
-})
-.needs_level(LevelRequirement {
-    level: Feature::RouteHistory.level(),
-    feature: "paused endpoints",
-    applies_to: |routing| has_endpoint_with(routing, "paused"),
-})
-.needs_level(LevelRequirement {
-    level: Feature::WebhookTemplates.level(),
-    feature: "webhooks with body or urlSuffix",
-    applies_to: |routing| has_endpoint_with(routing, "body") || has_endpoint_with(routing, "urlSuffix"),
-})
-.needs_level(LevelRequirement {
-    level: Feature::TableOptions.level(),
-    feature: "endpoints with upsertKey or columnTypes",
-    applies_to: |routing| {
-        has_endpoint_with(routing, "upsertKey") || has_endpoint_with(routing, "columnTypes")
-    },
-})
-.needs_level(LevelRequirement {
-    level: Feature::KafkaExtensions.level(),
-    feature: "endpoints with kafkaPartitioner",
-    applies_to: |routing| has_endpoint_with(routing, "kafkaPartitioner"),
-})
-.needs_level(LevelRequirement {
-    level: Feature::CompatibilityOptions.level(),
-    feature: "changes of an endpoint's dataRules",
-    applies_to: |routing| has_endpoint_with(routing, DATA_RULES),
-})
-.needs_level(LevelRequirement {
-    level: Feature::RouteValues.level(),
-    feature: "changes of an endpoint's timeRules",
-    applies_to: |routing| has_endpoint_with(routing, TIME_RULES),
-})
-.needs_level(LevelRequirement {
-    level: Feature::RouteValues.level(),
-    feature: "windows with groupBy, each or sparkplug",
-    applies_to: windows::has_keys_or_items,
-});
+        )
+        .with_check(validation::check)
+        .on_write(update_built_in_endpoint);
 
 setting_struct! {
     /// The value of [`ROUTING`].
@@ -272,14 +202,6 @@ setting_struct! {
     }
 }
 
-fn has_endpoint_with(routing: &Value, field: &str) -> bool {
-    routing["endpoints"]
-        .as_object()
-        .into_iter()
-        .flatten()
-        .any(|(_, endpoint)| !validation::is_unset(&endpoint[field]))
-}
-
 /// The endpoint `events` exists exactly while `builtIn` is `routed`, so it is delivered like any other endpoint.
 fn update_built_in_endpoint(routing: &mut Value, _current: &Value) {
     let is_routed = routing["builtIn"] == "routed";
@@ -324,31 +246,17 @@ pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
     }
 }
 
-/// Removes the lenient rules that all endpoints have at `level`, from a value that is about to be stored at that level. These are
-/// `dataRules` below feature level 4, and `timeRules` below level 5.
-pub fn remove_implied_data_rules(routing: &mut Value, level: u32) {
-    let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
-    for (option, feature) in [(DATA_RULES, Feature::WaitingSenders), (TIME_RULES, Feature::RouteValues)] {
-        if feature.is_enabled_at(level) {
-            continue;
-        }
-        for endpoint in endpoints.values_mut().filter_map(Value::as_object_mut) {
-            endpoint.retain(|field, value| field != option || *value != "lenient");
-        }
-    }
-}
-
 /// Sets `createdVersion` of every endpoint in a value that replaces `current`, whatever the user wrote.
 ///
 /// A new `createdVersion` discards the parked messages under the endpoint's name. So store the value only if the setting still
 /// has `current_version`.
-pub fn stamp_created(routing: &mut Value, current: &Value, current_version: u64, level: u32) {
+pub fn stamp_created(routing: &mut Value, current: &Value, current_version: u64) {
     let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
     for (name, endpoint) in endpoints {
         let Some(endpoint) = endpoint.as_object_mut() else { continue };
         let created = match current["endpoints"].get(name) {
             Some(known) => known["createdVersion"].as_u64(),
-            None => Feature::WaitingSenders.is_enabled_at(level).then_some(current_version + 1),
+            None => Some(current_version + 1),
         };
         match created {
             Some(version) => endpoint.insert("createdVersion".to_owned(), version.into()),

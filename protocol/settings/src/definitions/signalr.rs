@@ -3,12 +3,11 @@
 //! It has no Rust type here. `broker/services/realtime` parses each part separately, so that one invalid part doesn't disable the rest.
 
 use fleetline_realtime_protocol::limits::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_MIN};
-use fleetline_types::Feature;
 use fleetline_values::Unit;
 use serde_json::Value;
 
 use crate::short_keys::is_short_text;
-use crate::{Choice, LevelRequirement, Problem, Property, Schema, Setting, checks, object, one_of};
+use crate::{Choice, Problem, Property, Schema, Setting, checks, object, one_of};
 
 /// The maximum number of conditions and fields in a bridge. Each is evaluated for every record.
 const BRIDGE_PARTS_MAX: usize = 64;
@@ -26,11 +25,6 @@ pub const SIGNALR: Setting = Setting::new("realtime", "SignalR hubs: keys, upstr
 }"#,
     )
     .with_check(check_bridges)
-    .needs_level(LevelRequirement {
-        level: Feature::SignalrDefaultMode.level(),
-        feature: "the modes of SignalR hubs",
-        applies_to: has_modes,
-    })
     .verbatim();
 
 const TEXT: Schema = Schema::text(checks::any);
@@ -180,10 +174,6 @@ const FILTER: Schema = object![
         Schema::map("PATH", checks::any, &Schema::JSON, Schema::UNLIMITED),
     ),
 ];
-
-fn has_modes(signalr: &Value) -> bool {
-    signalr["hubs"].as_object().is_some_and(|hubs| hubs.values().any(|hub| hub["mode"].is_string()))
-}
 
 fn check_bridges(signalr: &Value, out: &mut Vec<Problem>) {
     let count = |value: &Value| match value {

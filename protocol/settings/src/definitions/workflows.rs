@@ -1,9 +1,8 @@
 //! The setting `workflows`: how much history of workflow runs the hub keeps.
 
-use fleetline_types::Feature;
 use fleetline_values::Unit;
 
-use crate::{LevelRequirement, Schema, Setting, setting_struct};
+use crate::{Schema, Setting, setting_struct};
 
 /// The retention of run history.
 pub const WORKFLOWS: Setting<WorkflowSettings> =
@@ -14,12 +13,7 @@ pub const WORKFLOWS: Setting<WorkflowSettings> =
   "historyDays": 90,
   "historyBytes": 4294967296
 }"#,
-        )
-        .needs_level(LevelRequirement {
-            level: Feature::Workflows.level(),
-            feature: "workflows",
-            applies_to: |_| true,
-        });
+        );
 
 setting_struct! {
     /// The value of [`WORKFLOWS`].

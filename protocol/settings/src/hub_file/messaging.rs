@@ -41,11 +41,7 @@ const STREAM: Schema = object![
         "Whether a full stream refuses new records instead of deleting old records.",
         Schema::BOOLEAN
     ),
-    Property::new(
-        "compact",
-        "Whether a record is deleted once a later record has its key. It needs feature level 4.",
-        Schema::BOOLEAN
-    ),
+    Property::new("compact", "Whether a record is deleted once a later record has its key.", Schema::BOOLEAN),
 ]
 .with_defaults(|| json!({ "keepAll": false }));
 

@@ -19,8 +19,9 @@ pub struct Report {
     pub kept: Vec<EntryName>,
     /// The apps whose archives must be uploaded first. If there are any, nothing was changed.
     pub uploads: Vec<EntryName>,
-    /// Whether the cluster's feature level is too low. Nothing was checked or changed then.
-    pub needs_upgrade: bool,
+    /// The lines that are written for an earlier release, each with its edit. The file was read as if it had these edits.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub outdated: Vec<FileProblem>,
     /// The change at which applying has stopped.
     pub failure: Option<Failure>,
 }

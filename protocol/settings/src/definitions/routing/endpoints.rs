@@ -26,10 +26,10 @@ pub struct Endpoint {
     /// The most messages per second that each node delivers. 0 means no limit.
     #[serde(default)]
     pub rate: u32,
-    /// Whether an operator has paused the endpoint. It is stored only if it is set, from feature level 4 on.
+    /// Whether an operator has paused the endpoint. It is stored only if it is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// How messages are read and written. Below feature level 5 the field isn't stored, and the control state supplies it.
+    /// How messages are read and written.
     #[serde(default, skip_serializing_if = "DataRules::is_strict")]
     pub data_rules: DataRules,
     /// Changes when the endpoint is created again or replayed. Checkpoints belong to one generation.
@@ -38,7 +38,7 @@ pub struct Endpoint {
     /// The enqueued time at which this generation starts, in milliseconds since 1970.
     #[serde(default)]
     pub start_ms: u64,
-    /// The version of the setting that added the endpoint, unless that was below feature level 4. It never changes.
+    /// The version of the setting that added the endpoint, unless release 0.3.0 added it. It never changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_version: Option<u64>,
 }
@@ -176,7 +176,7 @@ endpoint_struct! {
         pub max_events_per_batch: u32 = 1,
         /// Whether a failing event blocks its whole partition, and not only its sender.
         pub ordered: bool,
-        /// A template for the request body. Like the following fields, it is stored only if it is set, from feature level 4 on.
+        /// A template for the request body. Like the following fields, it is stored only if it is set.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub body: String,
         /// The content type of `body`.
@@ -227,13 +227,13 @@ endpoint_struct! {
         /// The handling of a row that violates a unique constraint.
         pub on_conflict: OnConflict,
         /// The columns of a unique key, for a table with one row for each key. Like the next field, it is stored only if it is
-        /// set, from feature level 4 on.
+        /// set.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub upsert_key: Vec<String>,
         /// The column that decides which row of a key is newer, before the enqueued time does.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub time_field: String,
-        /// How times are read. Below feature level 5 the field isn't stored, and the control state supplies it.
+        /// How times are read.
         #[serde(skip_serializing_if = "TimeRules::is_strict")]
         pub time_rules: TimeRules,
         /// The CA certificates of the server (PEM).
@@ -270,7 +270,7 @@ endpoint_struct! {
         pub integers: Vec<String>,
         /// The field that holds the timestamp.
         pub time_field: String,
-        /// How times are read. Below feature level 5 the field isn't stored, and the control state supplies it.
+        /// How times are read.
         #[serde(skip_serializing_if = "TimeRules::is_strict")]
         pub time_rules: TimeRules,
         /// The CA certificates of the server (PEM).
@@ -299,10 +299,10 @@ endpoint_struct! {
         pub connection_string: String,
         /// The file format.
         pub encoding: Encoding,
-        /// The types of Parquet columns, by their selected names. It is stored only if it is set, from feature level 4 on.
+        /// The types of Parquet columns, by their selected names. It is stored only if it is set.
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         pub column_types: BTreeMap<String, ColumnType>,
-        /// How times are read. Below feature level 5 the field isn't stored, and the control state supplies it.
+        /// How times are read.
         #[serde(skip_serializing_if = "TimeRules::is_strict")]
         pub time_rules: TimeRules,
         /// The pattern of file names.
@@ -389,8 +389,7 @@ pub enum SaslMechanism {
 pub struct StreamTarget {
     /// The name of the stream.
     pub stream: String,
-    /// Whether a message's key selects its partition as in Kafka's Java producer. It is stored only if it is set, from feature
-    /// level 4 on.
+    /// Whether a message's key selects its partition as in Kafka's Java producer. It is stored only if it is set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub kafka_partitioner: bool,
 }
@@ -592,7 +591,7 @@ pub(super) const ENDPOINT: Schema = object![
     ),
     Property::new(
         "createdVersion",
-        "Read-only: the version of this setting that added the endpoint, from feature level 4 on.",
+        "Read-only: the version of this setting that added the endpoint.",
         Schema::NUMBER.read_only(),
     ),
 ];

@@ -2,8 +2,7 @@
 //!
 //! Validation and evaluation both call these functions, so a stored route can always be evaluated.
 
-use fleetline_query::{Expression, GroupingKey, InvalidQuery, Path, Paths, Projection, TextTemplate, shown};
-use serde_json::Value;
+use fleetline_query::{Expression, GroupingKey, InvalidQuery, Path, Projection, TextTemplate, shown};
 
 use super::{Route, Source};
 
@@ -149,33 +148,6 @@ fn check_path(path: &Path, has_twin: bool, has_item: bool) -> Result<(), String>
         }
         _ => Ok(()),
     }
-}
-
-/// Whether a value of the setting has an expression that release 0.3.0 refuses.
-pub(super) fn has_extended_syntax(routing: &Value) -> bool {
-    let check_spelling = |path: &Path| match path.0.split_first() {
-        Some((root, rest)) if root.eq_ignore_ascii_case("$twin") && !is_twin_path(rest, str::eq) => {
-            Err(twin_path_error())
-        }
-        _ => Ok(()),
-    };
-    let is_extended = |paths: &Paths| paths.has_extended_syntax() || paths.check(check_spelling).is_err();
-    let in_expression =
-        |value: &Value| Expression::parse_each(text_of(value)).is_ok_and(|found| is_extended(found.paths()));
-    let in_select =
-        |value: &Value| Projection::parse(text_of(value)).is_ok_and(|found| is_extended(found.paths()));
-    let in_template =
-        |value: &Value| TextTemplate::parse(text_of(value)).is_ok_and(|found| is_extended(found.paths()));
-    let mut routes = routing["routes"].as_array().into_iter().flatten().chain([&routing["fallbackRoute"]]);
-    let mut endpoints = routing["endpoints"].as_object().into_iter().flatten();
-    routes.any(|route| {
-        in_expression(&route["condition"]) || in_expression(&route["each"]) || in_select(&route["select"])
-    }) || endpoints
-        .any(|(_, endpoint)| in_template(&endpoint["topic"]) || in_template(&endpoint["measurement"]))
-}
-
-fn text_of(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 fn is_twin_path(names: &[String], is_same: fn(&str, &str) -> bool) -> bool {

@@ -51,7 +51,7 @@ fn invalid_routes_name_their_field_and_position() {
 }
 
 #[test]
-fn syntax_that_release_0_3_refuses_needs_level_4() {
+fn conversions_wildcards_and_decoders_are_valid() {
     for value in [
         with_route(&json!({ "condition": "$body.3303.0 > 1" })),
         with_route(&json!({ "condition": "$twin.Tags.a = 1" })),
@@ -65,13 +65,7 @@ fn syntax_that_release_0_3_refuses_needs_level_4() {
         json!({ "endpoints": { "e": { "kind": "topic", "topic": "a/${$body.1}" } } }),
     ] {
         assert!(problems(&value).is_empty(), "{value}");
-        assert!(
-            ROUTING.unmet_level(&value, 3).is_some() && ROUTING.unmet_level(&value, 4).is_none(),
-            "{value}"
-        );
     }
-    let released = with_route(&json!({ "condition": "$body.a-1 > $twin.tags.Limit AND b = '||'" }));
-    assert!(ROUTING.unmet_level(&released, 2).is_some() && ROUTING.unmet_level(&released, 3).is_none());
 }
 
 #[test]
@@ -115,10 +109,8 @@ fn invalid_windows_name_their_cause() {
     ] {
         let value = with_window(fields);
         assert_eq!(problems(&value), [""; 0]);
-        assert!(ROUTING.unmet_level(&value, 4).is_some() && ROUTING.unmet_level(&value, 5).is_none());
     }
     let valid = with_window(json!({}));
-    assert!(ROUTING.unmet_level(&valid, 3).is_some() && ROUTING.unmet_level(&valid, 4).is_none());
     let beside = |fields: Value| {
         let mut other = with_window(fields)["routes"][0].clone();
         other["name"] = json!("other");
@@ -238,14 +230,12 @@ fn only_new_endpoints_get_a_generation_and_a_start() {
 fn only_new_endpoints_get_a_created_version() {
     let current = json!({ "endpoints": { "old": {}, "known": { "createdVersion": 2 } } });
     let given = json!({ "kind": "stream", "stream": "s", "createdVersion": 99 });
-    for (level, new) in [(3, None), (4, Some(8))] {
-        let mut value = json!({ "endpoints": { "old": given, "known": given, "new": given } });
-        assert_eq!(problems(&value), [""; 0]);
-        stamp_created(&mut value, &current, 7, level);
-        let routing = ROUTING.decode(value.to_string().as_bytes()).unwrap();
-        let created = ["old", "known", "new"].map(|name| routing.endpoints[name].created_version);
-        assert_eq!(created, [None, Some(2), new]);
-    }
+    let mut value = json!({ "endpoints": { "old": given, "known": given, "new": given } });
+    assert_eq!(problems(&value), [""; 0]);
+    stamp_created(&mut value, &current, 7);
+    let routing = ROUTING.decode(value.to_string().as_bytes()).unwrap();
+    let created = ["old", "known", "new"].map(|name| routing.endpoints[name].created_version);
+    assert_eq!(created, [None, Some(2), Some(8)]);
 }
 
 #[test]
@@ -260,29 +250,23 @@ fn an_endpoint_stays_paused_until_a_write_says_otherwise() {
     let paused = write(json!({ "kind": "stream", "stream": "s", "paused": true }), &Value::Null);
     let replaced = write(json!({ "kind": "stream", "stream": "t" }), &paused);
     assert!(ROUTING.decode(replaced.to_string().as_bytes()).unwrap().endpoints["a"].paused);
-    assert!(ROUTING.unmet_level(&replaced, Feature::Routes.level()).is_some());
     let resumed = write(json!({ "kind": "stream", "stream": "t", "paused": false }), &replaced);
     assert_eq!(resumed["endpoints"]["a"].get("paused"), None);
 }
 
 #[test]
-fn time_rules_stay_until_a_write_says_otherwise_and_are_stored_only_from_level_5() {
+fn time_rules_stay_until_a_write_says_otherwise() {
     let current = json!({ "endpoints": { "e": { "kind": "files", "folder": "a", "timeRules": "lenient" } } });
-    for (endpoint, level, expected) in [
-        (json!({ "kind": "files", "folder": "b" }), 5, Ok(json!("lenient"))),
-        (json!({ "kind": "files", "folder": "b" }), 4, Ok(Value::Null)),
-        (json!({ "kind": "files", "folder": "b", "timeRules": "strict" }), 5, Ok(json!("strict"))),
-        (json!({ "kind": "files", "folder": "b", "timeRules": "strict" }), 4, Err(5)),
-        (json!({ "kind": "stream", "stream": "s" }), 5, Ok(Value::Null)),
+    for (endpoint, expected) in [
+        (json!({ "kind": "files", "folder": "b" }), json!("lenient")),
+        (json!({ "kind": "files", "folder": "b", "timeRules": "strict" }), json!("strict")),
+        (json!({ "kind": "stream", "stream": "s" }), Value::Null),
     ] {
         let given = json!({ "endpoints": { "e": endpoint } });
         assert_eq!(problems(&given), [""; 0]);
         let mut value = ROUTING.to_stored(given, &current);
         stamp(&mut value, &current, 1);
-        remove_implied_data_rules(&mut value, level);
-        let stored = value["endpoints"]["e"]["timeRules"].clone();
-        let found = ROUTING.unmet_level(&value, level).map_or(Ok(stored), |unmet| Err(unmet.level));
-        assert_eq!(found, expected, "{endpoint} at level {level}");
+        assert_eq!(value["endpoints"]["e"]["timeRules"], expected, "{endpoint}");
     }
 }
 
@@ -409,7 +393,6 @@ fn a_webhook_template_has_values_only_where_they_can_be_escaped() {
     }
     for valid in [with("urlSuffix", "/a/${b}?c=${d}"), with("body", r#"{"a": "\"${a}", "b": [${b}]}"#)] {
         assert!(problems(&valid).is_empty(), "{valid}");
-        assert!(ROUTING.unmet_level(&valid, 3).is_some() && ROUTING.unmet_level(&valid, 4).is_none());
     }
 }
 
@@ -428,6 +411,5 @@ fn an_upsert_needs_its_key_and_types_need_parquet() {
     files["encoding"] = "parquet".into();
     for valid in [with("a AS id, b AS at", &table), with("a AS id", &files)] {
         assert!(problems(&valid).is_empty(), "{valid}");
-        assert!(ROUTING.unmet_level(&valid, 3).is_some() && ROUTING.unmet_level(&valid, 4).is_none());
     }
 }

@@ -277,7 +277,7 @@ fn typed<T: DeserializeOwned>(value: &Value) -> Option<T> {
 }
 
 /// Forms send the fields of other kinds with such values.
-pub(super) fn is_unset(value: &Value) -> bool {
+fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(flag) => !flag,

@@ -9,7 +9,6 @@ use fleetline_query::Projection;
 use fleetline_values::parse_duration;
 use serde_json::Value;
 
-use super::validation::is_unset;
 use super::{BUILT_IN, Route, Routing, Source};
 
 type Checked = Result<(), String>;
@@ -43,16 +42,6 @@ impl Routing {
             |route: &&Route| route.is_enabled && route.endpoint_names.iter().any(|name| name == endpoint);
         self.routes.iter().filter(is_own).find_map(Route::window_ms)
     }
-}
-
-/// Whether a value of the setting has a window that release 0.4.0 would compute in another way.
-pub(super) fn has_keys_or_items(routing: &Value) -> bool {
-    let has = |route: &Value, field: &str| route[field].as_str().is_some_and(|text| !text.trim().is_empty());
-    let mut routes = routing["routes"].as_array().into_iter().flatten();
-    routes.any(|route| {
-        !is_unset(&route["window"])
-            && (has(route, "groupBy") || has(route, "each") || route["decode"] == "sparkplug")
-    })
 }
 
 /// The failed checks of a route, each with its field.

@@ -1,6 +1,0 @@
-//! Names that earlier releases have published, for programs that were written against them.
-
-use fleetline_types::Feature;
-
-/// The level of [`Feature::HubFile`].
-pub const LEVEL: u32 = Feature::HubFile.level();
