@@ -39,8 +39,6 @@ use self::files::{CHUNK_BYTES_MAX, Files};
 pub use self::files::{Chunk, time_of};
 use self::search::TimeRanges;
 pub use self::search::{Found, Matches, Position, Search};
-#[doc(hidden)]
-pub use self::{AuditEvent as Deed, CallerName as Caller};
 
 /// Lines that wait for the disk. Lines of refused requests may use half of them, and lines about devices leave an eighth.
 const QUEUE_LINES_MAX: usize = 1024;

@@ -93,10 +93,8 @@ pub fn verify(token: &str, settings: &dyn AccessSettings, now_secs: u64) -> Opti
     let is_current = now_secs < claims.exp
         && claims.exp <= now_secs.saturating_add(TOKEN_TTL_MAX.as_secs() + skew)
         && claims.nbf.is_none_or(|from| from <= now_secs.saturating_add(skew));
-    (is_current && claims.aud == AUDIENCE).then(|| ConsoleSession {
-        principal: Principal::of_policy(settings, &claims.sub, policy),
-        expires: claims.exp,
-    })
+    (is_current && claims.aud == AUDIENCE)
+        .then(|| ConsoleSession { principal: Principal::of_policy(&claims.sub, policy), expires: claims.exp })
 }
 
 /// The policy's key that has signed a console token.

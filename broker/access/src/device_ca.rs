@@ -18,8 +18,7 @@ pub struct DeviceAuthority {
     /// Read-only: the code that the verification certificate must contain.
     #[serde(default)]
     pub code: String,
-    /// Restricts the CA to these device IDs, or prefixes that end in `*`. If empty, it covers all devices. Release
-    /// 0.1.0 ignores this field.
+    /// Restricts the CA to these device IDs, or prefixes that end in `*`. If empty, it covers all devices.
     #[serde(default)]
     pub devices: Vec<String>,
     /// Certificate revocation lists (PEM) of this CA and of its intermediate CAs, if any.

@@ -13,7 +13,7 @@ use ring::hmac;
 use crate::action::Action;
 pub use crate::error::LoginError;
 pub use crate::peer::ShownCertificate;
-use crate::policy::{Policy, Right, permits};
+use crate::policy::Policy;
 use crate::principal::{Principal, Resource, authorize};
 use crate::revocation::Credential;
 use crate::settings::AccessSettings;
@@ -66,7 +66,7 @@ pub fn device_login(
         Some(name) => {
             let policy = signer(settings, name, &token)?;
             authorize(
-                &Principal::of_policy(settings, name, policy),
+                &Principal::of_policy(name, policy),
                 Action::ConnectDevice,
                 Resource::Device(&key.device),
             )?;
@@ -137,8 +137,7 @@ pub fn verify_service(
         return oidc::validate(settings, now_secs, text).map(Principal::from);
     }
     let device = if let Resource::Device(id) = resource { Some(id) } else { None };
-    service_policy(settings, now_secs, text, device)
-        .map(|(name, policy)| Principal::of_policy(settings, &name, policy))
+    service_policy(settings, now_secs, text, device).map(|(name, policy)| Principal::of_policy(&name, policy))
 }
 
 /// Authenticates a policy's token for the address `path`, as Event Hubs clients sign it.
@@ -159,7 +158,7 @@ pub fn verify_for_path(
     }
     let name = token.policy.as_deref().ok_or(LoginError::Policy)?;
     let policy = settings.policies().get(name).filter(|policy| signed_in_any_form(policy, token));
-    Ok(Principal::of_policy(settings, name, policy.ok_or(LoginError::Policy)?))
+    Ok(Principal::of_policy(name, policy.ok_or(LoginError::Policy)?))
 }
 
 /// The well-known key of Microsoft's Event Hubs emulator.
@@ -208,32 +207,10 @@ pub fn policy_with_key(
     for (name, policy) in settings.policies() {
         let keys = [&policy.primary_key, &policy.secondary_key];
         if keys.into_iter().any(|key| !key.is_empty() && matches(name, key)) {
-            return Ok(Principal::of_policy(settings, name, policy));
+            return Ok(Principal::of_policy(name, policy));
         }
     }
     Err(LoginError::Policy)
-}
-
-/// The interface of release 0.2.0 for [`verify_service`] and [`authorize`]. It returns the policy or the role's policy.
-///
-/// # Errors
-/// [`LoginError`].
-#[doc(hidden)]
-pub fn service_login<'a>(
-    settings: &'a dyn AccessSettings,
-    now_secs: u64,
-    token: Option<&str>,
-    rights: &[Right],
-    action: &str,
-    device: Option<&str>,
-) -> Result<&'a Policy, LoginError> {
-    let text = token.filter(|token| !token.is_empty()).ok_or(LoginError::Missing)?;
-    if oidc::jwt(text).is_some() {
-        return oidc::validate(settings, now_secs, text)?.policy(rights, action, device);
-    }
-    let (name, policy) = service_policy(settings, now_secs, text, device)?;
-    let is_allowed = settings.policy_streams(&name).is_empty() && permits(policy, rights, action, device);
-    is_allowed.then_some(policy).ok_or(LoginError::Forbidden)
 }
 
 /// The identity that a caller claims, for the audit log. Nothing is verified.
@@ -363,7 +340,7 @@ mod tests {
         let mut settings = settings();
         settings.policies.get_mut("service").unwrap().secondary_key = "b3RoZXI=".to_owned();
         settings.policies.get_mut("device").unwrap().primary_key.clear();
-        let service = Principal::of_policy(&settings, "service", &settings.policies["service"]);
+        let service = Principal::of_policy("service", &settings.policies["service"]);
         assert_eq!(verify_key(&settings, None, "b3RoZXI="), Ok(service.clone()));
         assert_eq!(verify_key(&settings, Some("service"), KEY), Ok(service));
         for (name, key) in [(Some("device"), "b3RoZXI="), (None, "b3RoZXI"), (None, "")] {
@@ -374,14 +351,14 @@ mod tests {
     /// Services need a policy, its right, and a token for the hub.
     #[test]
     fn services() {
-        let login = |token: &str, right| {
-            service_login(&settings(), 900, Some(token), &[right], "twins/read", None).map(drop)
+        let login = |token: &str, action| {
+            authorize(&verify_service(&settings(), 900, Some(token), Resource::Hub)?, action, Resource::Hub)
         };
-        assert_eq!(login(&token("hub", Some("service")), Right::ServiceConnect), Ok(()));
-        assert_eq!(login(&token("hub", Some("service")), Right::RegistryRead), Err(LoginError::Forbidden));
-        assert_eq!(login(&token("hub", None), Right::RegistryRead), Err(LoginError::Policy));
+        assert_eq!(login(&token("hub", Some("service")), Action::ReadTwins), Ok(()));
+        assert_eq!(login(&token("hub", Some("service")), Action::ReadDevices), Err(LoginError::Forbidden));
+        assert_eq!(login(&token("hub", None), Action::ReadDevices), Err(LoginError::Policy));
         assert_eq!(
-            login(&token("hub/devices/d", Some("service")), Right::ServiceConnect),
+            login(&token("hub/devices/d", Some("service")), Action::ReadTwins),
             Err(LoginError::OtherResource)
         );
     }

@@ -36,13 +36,6 @@ pub use keys_and_discovery::Issuer;
 pub use roles::Role;
 pub use setting::{Clients, People, SIGN_IN, Services, SignIn};
 
-// The names in release 0.2.0.
-#[doc(hidden)]
-pub use self::{
-    claims::{Claims as Bearer, ClientIdentity as Vouched, Identity as Who, claimed_caller as said},
-    fetch_keys as learn, validate as judge, validate_client as judge_client,
-};
-
 /// Fetches the provider's keys if `text` is a token of the provider and the cached keys are not enough to validate it.
 ///
 /// # Errors

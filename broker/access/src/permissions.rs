@@ -37,7 +37,7 @@ impl Effective {
         // Consumers keep these abilities unless their policy excludes the action.
         let implied = [
             ("twins/read", true, "read the twins in the events that a route copies to a stream"),
-            ("consumerGroups/write", source.streams.is_empty(), "reset and delete any Kafka group"),
+            ("consumerGroups/write", source.policy.streams.is_empty(), "reset and delete any Kafka group"),
         ];
         let is_consumer = allowed.contains(&Action::ReadEvents) && source.policy.devices.is_empty();
         let implied = implied.into_iter().filter_map(|(name, applies, operation)| {
@@ -48,7 +48,7 @@ impl Effective {
         Effective {
             source: source.to_string(),
             devices: source.policy.devices.clone(),
-            streams: source.streams.to_vec(),
+            streams: source.policy.streams.clone(),
             actions,
             operations,
             claims: Vec::new(),
@@ -113,7 +113,7 @@ pub(crate) fn is_possible(action: Action, resource: Resource<'_>) -> bool {
 impl Source<'_> {
     /// The kind of resource that it covers.
     pub(crate) fn own_resource(self) -> Resource<'static> {
-        match (&self.policy.devices[..], self.streams) {
+        match (&self.policy.devices[..], &self.policy.streams[..]) {
             ([], []) => Resource::Hub,
             (_, []) => Resource::AnyDevice,
             _ => Resource::AnyStream,
@@ -147,12 +147,12 @@ impl Source<'_> {
 
     fn missing(self, action: Action, resource: Resource<'_>) -> String {
         if self.has(action) {
-            let limit = if self.streams.is_empty() { "devices" } else { "streams" };
+            let limit = if self.policy.streams.is_empty() { "devices" } else { "streams" };
             return match resource {
-                Resource::Device(id) if self.streams.is_empty() => {
+                Resource::Device(id) if self.policy.streams.is_empty() => {
                     format!("the {self} doesn't cover the device {id}")
                 }
-                Resource::Stream(name) if !self.streams.is_empty() => {
+                Resource::Stream(name) if !self.policy.streams.is_empty() => {
                     format!("the {self} doesn't cover the stream {name}")
                 }
                 _ => format!("the {self} is limited to some {limit}"),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     fn service(settings: &TestSettings) -> Principal {
-        Principal::of_policy(settings, "service", &settings.policies["service"])
+        Principal::of_policy("service", &settings.policies["service"])
     }
 
     #[test]
@@ -221,7 +221,7 @@ mod tests {
         settings.policies.get_mut("service").unwrap().devices = vec!["pump".into()];
         assert_eq!(listed(&settings), ["events/read", "twins/read"]);
         settings.policies.get_mut("service").unwrap().devices.clear();
-        settings.policy_streams.insert("service".into(), vec!["orders".into()]);
+        settings.policies.get_mut("service").unwrap().streams = vec!["orders".into()];
         assert_eq!(listed(&settings), ["events/read", "streams/write"]);
     }
 

@@ -36,8 +36,7 @@ impl Right {
 /// The auditor's action. It needs no permission, so a policy has it only if it lists it.
 pub(crate) const READ_AUDIT_LOG: &str = "audit/read";
 
-/// A shared access policy. Its restriction to named streams is in
-/// [`AccessSettings::policy_streams`](crate::settings::AccessSettings::policy_streams).
+/// A shared access policy.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Policy {
@@ -55,9 +54,12 @@ pub struct Policy {
     /// permissions cover are allowed.
     #[serde(default)]
     pub actions: Vec<String>,
+    /// Restricts the policy to these named streams, or prefixes that end in `*`. It then covers nothing else.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub streams: Vec<String>,
 }
 
-fleetline_types::debug_without_secrets!(Policy { rights, devices, actions });
+fleetline_types::debug_without_secrets!(Policy { rights, devices, actions, streams });
 
 impl Policy {
     /// Whether the policy has a permission. Writing identities includes reading them.
@@ -101,14 +103,6 @@ impl Policy {
     }
 }
 
-/// Whether a policy has one of the permissions, and covers the action and the device. Only the functions of release
-/// 0.2.0 use it; new code calls [`authorize`](crate::authorize).
-pub(crate) fn permits(policy: &Policy, rights: &[Right], action: &str, device: Option<&str>) -> bool {
-    rights.iter().any(|right| policy.allows(*right))
-        && policy.covers_action(action)
-        && device.map_or(policy.devices.is_empty(), |device| policy.covers_device(device))
-}
-
 /// Whether a device ID matches one of the patterns. An empty list matches every device.
 pub(crate) fn covers(patterns: &[String], device: &str) -> bool {
     let fits = |pattern: &String| match pattern.strip_suffix('*') {
@@ -144,6 +138,7 @@ pub fn default_policies(mut key: impl FnMut() -> String) -> BTreeMap<String, Pol
             secondary_key: key(),
             devices: Vec::new(),
             actions: Vec::new(),
+            streams: Vec::new(),
         };
         (name.to_owned(), policy)
     };

@@ -55,14 +55,13 @@ pub fn compare(name: &str, old: &Value, new: &Value) -> PolicyChange {
 }
 
 fn parse(name: &str, value: &Value) -> Option<NamedPolicy> {
-    let streams = value.get("streams").map_or(Ok(Vec::new()), Vec::deserialize).ok()?;
-    Some(NamedPolicy::new(name, &Policy::deserialize(value).ok()?, &streams))
+    Some(NamedPolicy::new(name, &Policy::deserialize(value).ok()?))
 }
 
 fn emptied((old, new): (Source<'_>, Source<'_>)) -> Vec<&'static str> {
     let covers_hub = new.covers(Resource::Hub);
     let fields = [
-        ("streams", covers_hub && !old.streams.is_empty()),
+        ("streams", covers_hub && !old.policy.streams.is_empty()),
         ("devices", covers_hub && !old.policy.devices.is_empty()),
         ("actions", old.policy.lists_actions() && !new.policy.lists_actions()),
     ];
@@ -77,7 +76,7 @@ fn surplus(one: Source<'_>, other: Option<Source<'_>>, verb: &str) -> Vec<String
     };
     let (noun, patterns, resource): (_, _, fn(&str) -> Resource<'_>) = match one.own_resource() {
         Resource::AnyDevice => ("devices", &one.policy.devices[..], |id| Resource::Device(id)),
-        Resource::AnyStream => ("streams", one.streams, |name| Resource::Stream(name)),
+        Resource::AnyStream => ("streams", &one.policy.streams[..], |name| Resource::Stream(name)),
         _ => return line("the whole hub", Resource::Hub).into_iter().collect(),
     };
     // Taken as a name, a prefix with its `*` is covered exactly if all names with that prefix are.

@@ -26,8 +26,6 @@ pub enum Principal {
         name: String,
         /// Its permissions. The keys are empty.
         policy: Policy,
-        /// If it is not empty, the policy covers only these named streams.
-        streams: Vec<String>,
     },
     /// A user or a service with a token of the OIDC provider, or a user's console session.
     Oidc {
@@ -55,24 +53,24 @@ pub enum Principal {
     ClusterAdmin,
 }
 
-/// A policy of the hub with its name and its streams. The keys are empty.
+/// A policy of the hub with its name. The keys are empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedPolicy {
     pub(crate) name: String,
     pub(crate) policy: Policy,
-    pub(crate) streams: Vec<String>,
 }
 
 impl NamedPolicy {
-    pub(crate) fn new(name: &str, policy: &Policy, streams: &[String]) -> NamedPolicy {
+    pub(crate) fn new(name: &str, policy: &Policy) -> NamedPolicy {
         let policy = Policy {
             rights: policy.rights.clone(),
             primary_key: String::new(),
             secondary_key: String::new(),
             devices: policy.devices.clone(),
             actions: policy.actions.clone(),
+            streams: policy.streams.clone(),
         };
-        NamedPolicy { name: name.to_owned(), policy, streams: streams.to_vec() }
+        NamedPolicy { name: name.to_owned(), policy }
     }
 
     /// The existing policies with these names, each once and in alphabetical order.
@@ -80,23 +78,20 @@ impl NamedPolicy {
         settings: &dyn AccessSettings,
         names: impl IntoIterator<Item = &'a str>,
     ) -> Vec<NamedPolicy> {
-        let find = |name| {
-            Some(NamedPolicy::new(name, settings.policies().get(name)?, settings.policy_streams(name)))
-        };
+        let find = |name| Some(NamedPolicy::new(name, settings.policies().get(name)?));
         BTreeSet::from_iter(names).into_iter().filter_map(find).collect()
     }
 
     pub(crate) fn source(&self) -> Source<'_> {
-        Source { kind: "policy", name: &self.name, policy: &self.policy, streams: &self.streams }
+        Source { kind: "policy", name: &self.name, policy: &self.policy }
     }
 }
 
 impl Principal {
     /// The holder of a key of this policy.
-    pub fn of_policy(settings: &dyn AccessSettings, name: &str, policy: &Policy) -> Principal {
-        let NamedPolicy { name, policy, streams } =
-            NamedPolicy::new(name, policy, settings.policy_streams(name));
-        Principal::Policy { name, policy, streams }
+    pub fn of_policy(name: &str, policy: &Policy) -> Principal {
+        let NamedPolicy { name, policy } = NamedPolicy::new(name, policy);
+        Principal::Policy { name, policy }
     }
 
     /// Whether [`authorize`] succeeds.
@@ -130,15 +125,13 @@ impl Principal {
 
     /// Whether one of the caller's policies is restricted to streams.
     pub fn has_streams(&self) -> bool {
-        self.sources().any(|source| !source.streams.is_empty())
+        self.sources().any(|source| !source.policy.streams.is_empty())
     }
 
     /// The policies and roles that give the caller its permissions.
     pub(crate) fn sources(&self) -> impl Iterator<Item = Source<'_>> {
         let (own, roles, policies): (_, &[Role], &[NamedPolicy]) = match self {
-            Principal::Policy { name, policy, streams } => {
-                (Some(Source { kind: "policy", name, policy, streams }), &[], &[])
-            }
+            Principal::Policy { name, policy } => (Some(Source { kind: "policy", name, policy }), &[], &[]),
             Principal::Oidc { roles, policies, .. } => (None, roles, policies),
             _ => (None, &[], &[]),
         };
@@ -213,12 +206,11 @@ pub(crate) struct Source<'a> {
     kind: &'static str,
     name: &'a str,
     pub(crate) policy: &'a Policy,
-    pub(crate) streams: &'a [String],
 }
 
 impl Source<'_> {
     pub(crate) fn of_role(role: Role) -> Source<'static> {
-        Source { kind: "role", name: role.name(), policy: role.policy(), streams: &[] }
+        Source { kind: "role", name: role.name(), policy: role.policy() }
     }
 
     pub(crate) fn allows(self, action: Action, resource: Resource<'_>) -> bool {
@@ -229,7 +221,7 @@ impl Source<'_> {
     pub(crate) fn has(self, action: Action) -> bool {
         match action {
             // A policy that is restricted to streams can't have `registryWrite`. It may manage its streams if it names that action.
-            Action::WriteStreams if !self.streams.is_empty() && self.lists("streams/write") => true,
+            Action::WriteStreams if !self.policy.streams.is_empty() && self.lists("streams/write") => true,
             Action::ReadAuditLog if self.policy.excludes(READ_AUDIT_LOG) => false,
             _ => action.rules().iter().any(|rule| self.satisfies(rule)),
         }
@@ -246,7 +238,7 @@ impl Source<'_> {
 
     /// A policy that is restricted to streams covers nothing else.
     pub(crate) fn covers(self, resource: Resource<'_>) -> bool {
-        let Source { policy, streams, .. } = self;
+        let (policy, streams) = (self.policy, &self.policy.streams);
         match resource {
             Resource::Hub | Resource::ConsumerGroup(_) => policy.devices.is_empty() && streams.is_empty(),
             Resource::Device(id) => streams.is_empty() && policy.covers_device(id),
@@ -268,7 +260,7 @@ mod tests {
     fn policy(name: &str, change: impl FnOnce(&mut Policy)) -> Principal {
         let mut policy = default_policies(|| "a2V5".to_owned()).remove(name).unwrap();
         change(&mut policy);
-        Principal::of_policy(&TestSettings::default(), name, &policy)
+        Principal::of_policy(name, &policy)
     }
 
     fn allowed(principal: &Principal, resource: Resource<'_>) -> String {
@@ -336,10 +328,7 @@ mod tests {
 
     #[test]
     fn a_policy_for_some_streams_has_no_access_to_anything_else() {
-        let mut settings = TestSettings::default();
-        settings.policy_streams.insert("service".into(), vec!["Alarms".into(), "plant-*".into()]);
-        let service = default_policies(String::new).remove("service").unwrap();
-        let limited = Principal::of_policy(&settings, "service", &service);
+        let limited = policy("service", |policy| policy.streams = vec!["Alarms".into(), "plant-*".into()]);
         for resource in [Resource::Stream("alarms"), Resource::Stream("PLANT-7"), Resource::AnyStream] {
             assert!(limited.may(Action::SendEvents, resource), "{resource:?}");
         }

@@ -96,7 +96,7 @@ impl Grant {
                     return Err(LoginError::Policy);
                 }
                 authorize(
-                    &Principal::of_policy(settings, name, policy),
+                    &Principal::of_policy(name, policy),
                     Action::ConnectDevice,
                     Resource::Device(&key.device),
                 )

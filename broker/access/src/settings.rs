@@ -14,10 +14,6 @@ pub trait AccessSettings: Sync {
     /// The shared access policies by name.
     fn policies(&self) -> &BTreeMap<String, Policy>;
 
-    /// The named streams to which a policy is restricted: names, or prefixes that end in `*`. It is empty for a policy
-    /// without that restriction.
-    fn policy_streams(&self, name: &str) -> &[String];
-
     /// The setting `access`, with the IP rules.
     fn access(&self) -> &Access;
 
@@ -53,10 +49,6 @@ impl<P: Deref<Target: AccessSettings> + Sync> AccessSettings for P {
         (**self).policies()
     }
 
-    fn policy_streams(&self, name: &str) -> &[String] {
-        (**self).policy_streams(name)
-    }
-
     fn access(&self) -> &Access {
         (**self).access()
     }
@@ -84,7 +76,6 @@ impl<P: Deref<Target: AccessSettings> + Sync> AccessSettings for P {
 pub(crate) struct TestSettings {
     pub(crate) host_names: Vec<String>,
     pub(crate) policies: BTreeMap<String, Policy>,
-    pub(crate) policy_streams: BTreeMap<String, Vec<String>>,
     pub(crate) access: Access,
     pub(crate) sign_in: SignIn,
     pub(crate) sign_in_version: u64,
@@ -95,10 +86,6 @@ pub(crate) struct TestSettings {
 impl AccessSettings for TestSettings {
     fn policies(&self) -> &BTreeMap<String, Policy> {
         &self.policies
-    }
-
-    fn policy_streams(&self, name: &str) -> &[String] {
-        self.policy_streams.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
     fn access(&self) -> &Access {

@@ -19,45 +19,19 @@ use crate::devices::hub::DeviceHub;
 use crate::open_calls::OpenCalls;
 use crate::stream::{Hub, HubError};
 
-/// The services of release 0.2.0. New code uses [`ServiceId`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[repr(u32)]
-pub enum Tier {
-    /// SignalR.
-    Realtime = 1,
-    /// Function apps.
-    Functions = 2,
-    /// Event Hubs receivers over AMQP: epochs.
-    Amqp = 3,
-    /// The console's feeds.
-    Console = 4,
-    /// MQTT topics.
-    Topics = 5,
-}
-
-impl Tier {
-    /// All services.
-    pub const ALL: [Tier; 5] = [Tier::Realtime, Tier::Functions, Tier::Amqp, Tier::Console, Tier::Topics];
-
-    /// The service with this number.
-    pub fn from_number(number: u32) -> Option<Tier> {
-        Tier::ALL.into_iter().find(|tier| *tier as u32 == number)
-    }
-}
-
-/// Identifies a service in calls between nodes. A new service takes the next number, from 6 on; numbers are never reused.
+/// Identifies a service in calls between nodes. A new service takes the next number; numbers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceId(pub u32);
 
 impl ServiceId {
     /// SignalR hubs.
-    pub const REALTIME: ServiceId = ServiceId(Tier::Realtime as u32);
+    pub const REALTIME: ServiceId = ServiceId(1);
     /// Function apps.
-    pub const FUNCTIONS: ServiceId = ServiceId(Tier::Functions as u32);
+    pub const FUNCTIONS: ServiceId = ServiceId(2);
     /// The console's live feed.
-    pub const CONSOLE: ServiceId = ServiceId(Tier::Console as u32);
+    pub const CONSOLE: ServiceId = ServiceId(4);
     /// MQTT topics.
-    pub const TOPICS: ServiceId = ServiceId(Tier::Topics as u32);
+    pub const TOPICS: ServiceId = ServiceId(5);
     /// REST requests that collect an answer from each node.
     pub const NODE_QUERIES: ServiceId = ServiceId(6);
     /// The catalogs of jobs, configurations and rollouts.
@@ -162,41 +136,17 @@ pub trait Cluster: Send + Sync + 'static {
     }
 
     /// Registers the handler for a service's calls to this node. Call it once, before the node listens.
-    fn serve_tier(&self, tier: Tier, service: Arc<dyn ServiceCallHandler>);
+    fn serve_service(&self, id: ServiceId, handler: Arc<dyn ServiceCallHandler>);
 
     /// Calls a service on any node, including this node. The request and the response can each have 4 MiB.
     ///
     /// # Errors
     /// `Unavailable` if the call wasn't delivered, and `Unknown` if it may have been.
-    async fn call_tier(
-        &self,
-        node: NodeId,
-        tier: Tier,
-        body: Bytes,
-        limit: Duration,
-    ) -> Result<Bytes, HubError>;
-
-    /// Like [`Cluster::serve_tier`], for any service. The default supports only the numbers of [`Tier`].
-    fn serve_service(&self, id: ServiceId, handler: Arc<dyn ServiceCallHandler>) {
-        match Tier::from_number(id.0) {
-            Some(tier) => self.serve_tier(tier, handler),
-            None => tracing::error!(service = id.0, "this cluster can't route calls to the service"),
-        }
-    }
-
-    /// Like [`Cluster::call_tier`], for any service. The default supports only the numbers of [`Tier`].
-    ///
-    /// # Errors
-    /// As [`Cluster::call_tier`].
     async fn call_service(
         &self,
         node: NodeId,
         id: ServiceId,
         body: Bytes,
         limit: Duration,
-    ) -> Result<Bytes, HubError> {
-        let tier =
-            Tier::from_number(id.0).ok_or_else(|| HubError::Unavailable(format!("service {}", id.0)))?;
-        self.call_tier(node, tier, body, limit).await
-    }
+    ) -> Result<Bytes, HubError>;
 }

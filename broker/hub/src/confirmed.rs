@@ -21,7 +21,6 @@ use fleetline_iothub::sas::SasToken;
 
 use crate::cluster::Cluster;
 use crate::devices::hub::{DeviceHub, LeaseState};
-use crate::devices::settings_lease::uses_settings;
 use crate::settings::HubSettings;
 use crate::stream::HubError;
 
@@ -97,6 +96,14 @@ impl dyn DeviceHub {
     pub async fn latest_settings(&self) -> Result<Confirmed, HubError> {
         self.sync_settings().await?;
         Ok(Confirmed(self.settings()))
+    }
+}
+
+/// Whether a device's login depends on a policy or a CA, and not on the device's own key or certificate.
+fn uses_settings(token: Option<&str>, peer: &PeerInfo) -> bool {
+    match token.filter(|token| !token.is_empty()) {
+        Some(text) => SasToken::parse(text).is_ok_and(|token| token.policy.is_some()),
+        None => peer.certificate.as_deref().is_some_and(|shown| (peer.chained)(shown)),
     }
 }
 

@@ -18,8 +18,6 @@
 
 pub mod activity;
 pub mod callable;
-#[allow(missing_docs)]
-mod compat;
 pub mod connections;
 pub mod drain;
 mod fair_queue;
@@ -35,15 +33,12 @@ pub mod record_origin;
 pub mod refusals;
 pub mod revocation;
 pub mod runs;
-pub mod settings_lease;
 pub mod trouble;
 
 use std::sync::Arc;
 
 use fleetline_types::{PartitionId, partition_of_key};
 
-#[doc(hidden)]
-pub use compat::*;
 use connections::Connections;
 use hub::DeviceHub;
 use ingest::Ingest;

@@ -27,7 +27,7 @@ use fleetline_devices::{
 };
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_twins::query::{Table, quote};
-use fleetline_types::{Feature, NodeId, PartitionId, partition_of_key};
+use fleetline_types::{NodeId, PartitionId, partition_of_key};
 use futures::future::join_all;
 
 use crate::devices::hub::{AskError, DeviceHub, answered};
@@ -85,10 +85,6 @@ pub(crate) async fn admit(
     let unauthorized = |reason: &str| {
         refused(ErrorCode::IotHubUnauthorized, format!("the gateway {gateway} is refused: {reason}"))
     };
-    if !hub.supports(Feature::EdgeGateways) {
-        return Err(unauthorized("upgrade all nodes, and then run `fleetline cluster upgrade finish`"));
-    }
-    // This kind of proof makes the leader raise its partition to the level at which revocations are recorded.
     let proof = Proof { shown: Some(Shown::Gateway(GatewayProof { scope: String::new(), ..shown.clone() })) };
     let verify = Request::Verify(Verify { key: DeviceKey::module(gateway, EDGE_HUB), proof });
     let verified = match ask(hub, gateway, verify).await {
@@ -227,9 +223,6 @@ pub async fn follow(hub: Arc<dyn DeviceHub>) {
     let own = Some(NodeId(hub.place().node));
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if !hub.supports(Feature::EdgeGateways) {
-            continue;
-        }
         let leaders = hub.leaders().borrow().clone();
         let mut rounds = Vec::new();
         for (number, (leader, _)) in (0..hub.partitions()).zip(leaders.iter()) {

@@ -38,8 +38,6 @@
 pub mod alarm_events;
 pub mod amqp_event;
 pub mod cluster;
-#[allow(missing_docs)]
-mod compat;
 pub mod confirmed;
 pub mod devices;
 pub mod edge_gateways;
@@ -66,6 +64,3 @@ pub mod traces;
 pub mod twin_secrets;
 pub mod viewer;
 pub mod visible;
-
-#[doc(hidden)]
-pub use compat::*;

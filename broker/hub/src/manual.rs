@@ -8,19 +8,6 @@ use std::path::Path;
 use fleetline_access::route::{Auth, Route, Scope};
 use fleetline_access::{Action, Rule};
 
-/// A row with three cells.
-pub type Row = (String, String, String);
-
-/// Compares a table of methods, paths and callers.
-///
-/// # Panics
-/// If the manual differs, or has no such table.
-#[doc(hidden)]
-pub fn check(name: &str, rows: &[Row]) {
-    let row = |(methods, path, who): &Row| [methods.clone(), format!("`{path}`"), who.clone()];
-    check_table(name, ["methods", "path", "who may"], rows.iter().map(row));
-}
-
 /// Compares the table of these routes.
 ///
 /// # Panics

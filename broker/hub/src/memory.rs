@@ -32,11 +32,11 @@ use fleetline_devices::{
     DeviceView, Effect, EventRow, Op, PublishOnce, Request, Verify, Wake, endpoints,
 };
 use fleetline_native::model::Release;
-use fleetline_settings::definitions::{access, authorities, limits, oidc, policies, signalr};
+use fleetline_settings::definitions::{access, authorities, oidc, policies};
 use fleetline_state::StateBatch;
 use fleetline_streams::{StreamCommand, StreamQuery};
 use fleetline_types::streams::{CATALOG_SETTING, group_coordinator};
-use fleetline_types::{MemberId, NodeId, Offset, PartitionId, Term, partition_of_key};
+use fleetline_types::{FEATURE_LEVEL, MemberId, NodeId, Offset, PartitionId, Term, partition_of_key};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -155,7 +155,7 @@ pub struct MemoryHub {
     pub cluster_changes: Mutex<Vec<ClusterChange>>,
     /// The audit log, if any.
     pub audit: Mutex<Option<Arc<Audit>>>,
-    /// The feature levels that its metadata report. Its partitions stay at level 1 until [`MemoryHub::raise_level`].
+    /// The feature levels that its metadata report.
     pub release: Mutex<Release>,
     /// The request counters.
     pub counts: Counts,
@@ -175,7 +175,7 @@ pub struct Counts {
     /// Commits of functions, and whether each was done.
     pub commits: Mutex<Vec<(PartitionId, Commit, bool)>>,
     /// Calls between the services of nodes.
-    pub tier_calls: AtomicU64,
+    pub service_calls: AtomicU64,
     /// The partitions that each node has started to read.
     pub reading: watch::Sender<BTreeSet<(NodeId, PartitionId)>>,
 }
@@ -214,9 +214,10 @@ impl MemoryHub {
             method_calls: Mutex::default(),
             cluster_changes: Mutex::default(),
             audit: Mutex::default(),
-            release: Mutex::default(),
+            release: Mutex::new(Release { level: FEATURE_LEVEL, ..Release::default() }),
             counts: Counts::default(),
         };
+        hub.control.lock().settings.feature_level = FEATURE_LEVEL;
         hub.set(|found| *found = settings);
         Arc::new(hub)
     }
@@ -230,18 +231,6 @@ impl MemoryHub {
     pub fn now_ms(&self) -> u64 {
         let flown = self.started.map_or(0, |started| started.elapsed().as_millis() as u64);
         START_MS + flown + self.passed_ms.load(Ordering::SeqCst)
-    }
-
-    /// Raises the feature level of the cluster and of all partitions.
-    pub fn raise_level(&self, to: u32) {
-        for id in self.partition_ids() {
-            self.existing(id)
-                .stream(&StreamCommand::RaiseLevel { to }, Bytes::new())
-                .expect("this release has the level");
-        }
-        self.control.lock().settings.feature_level = to;
-        self.release.lock().level = to;
-        self.changes.send_modify(|changes| *changes += 1);
     }
 
     /// Makes a partition full, by lowering its limit of documents to zero.
@@ -272,7 +261,7 @@ impl MemoryHub {
         self.settings.read().clone()
     }
 
-    /// Changes the settings as an operator does.
+    /// Changes the fields of the settings as an operator does. [`MemoryHub::put`] changes the other settings.
     pub fn set(&self, change: impl FnOnce(&mut HubSettings)) {
         let before = self.settings();
         let mut after = (*before).clone();
@@ -284,8 +273,7 @@ impl MemoryHub {
             *names = Arc::new(HubSettings { host_name, host_names, ..(*before).clone() });
         }
         let json = |value: Result<Vec<u8>, serde_json::Error>| value.expect("settings are JSON").into();
-        let stored: [(&str, bool, Bytes); 6] = [
-            (limits::LIMITS.name, before.limits != after.limits, json(serde_json::to_vec(&after.limits))),
+        let stored: [(&str, bool, Bytes); 4] = [
             (
                 policies::POLICIES.name,
                 before.policies != after.policies,
@@ -296,11 +284,6 @@ impl MemoryHub {
                 authorities::AUTHORITIES.name,
                 before.authorities != after.authorities,
                 json(serde_json::to_vec(&after.authorities)),
-            ),
-            (
-                signalr::SIGNALR.name,
-                before.realtime != after.realtime,
-                json(serde_json::to_vec(&after.realtime)),
             ),
             (oidc::OIDC.name, before.sign_in != after.sign_in, json(serde_json::to_vec(&after.sign_in))),
         ];

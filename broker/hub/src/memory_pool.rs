@@ -18,9 +18,6 @@
 //! Not here: measuring the process, and the sizes of the storage engine (`broker/node/src/memory`).
 
 mod account;
-#[doc(hidden)]
-#[allow(missing_docs)]
-pub mod compat;
 pub mod input;
 pub mod output;
 mod pace;

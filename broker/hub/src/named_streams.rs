@@ -8,9 +8,10 @@
 use std::time::Duration;
 
 use fleetline_settings::definitions::routing::{BUILT_IN, BuiltIn, ROUTING};
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_streams::after_restore::Shift;
 pub use fleetline_types::streams::*;
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -153,35 +154,9 @@ pub enum ChangeError {
     /// The request is wrong.
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// The cluster's feature level is too low.
-    #[error(
-        "named streams need feature level 3: upgrade all nodes, and then run `fleetline cluster upgrade finish`"
-    )]
-    NeedsUpgrade,
     /// The control group wasn't reached, or the outcome is unknown.
     #[error(transparent)]
     Hub(#[from] HubError),
-}
-
-fn check_level(cluster: &dyn Cluster) -> Result<(), ChangeError> {
-    if !cluster.devices().supports(Feature::NamedStreams) { Err(ChangeError::NeedsUpgrade) } else { Ok(()) }
-}
-
-/// Turns the compaction of a stream with these configs on or off.
-///
-/// # Errors
-/// `InvalidConfig` if the feature level has no compaction.
-pub fn set_compacted(
-    cluster: &dyn Cluster,
-    configs: &mut StreamConfigs,
-    is_compacted: bool,
-) -> Result<(), StreamError> {
-    if is_compacted && !cluster.devices().supports(Feature::Compaction) {
-        let text = "compaction needs feature level 4: upgrade all nodes, and then run `fleetline cluster upgrade finish`";
-        return Err(StreamError::InvalidConfig(text.to_owned()));
-    }
-    Compaction::set(configs, is_compacted);
-    Ok(())
 }
 
 /// Refuses a name under which clients already get other records.
@@ -191,7 +166,7 @@ pub fn set_compacted(
 pub fn check_not_reserved(settings: &HubSettings, name: &str) -> Result<(), StreamError> {
     let owner = if is_hub_name(settings, name) && !(name == BUILT_IN_STREAM && is_routed(settings)) {
         "the hub itself"
-    } else if settings.topic_streams.keys().any(|taken| taken.eq_ignore_ascii_case(name)) {
+    } else if settings.get(&TOPIC_STREAMS).keys().any(|taken| taken.eq_ignore_ascii_case(name)) {
         "an event hub in the setting topic-streams"
     } else {
         return Ok(());
@@ -211,7 +186,6 @@ pub fn check_new(
     partitions: u32,
     retention: StreamRetention,
 ) -> Result<(), ChangeError> {
-    check_level(cluster)?;
     check_not_reserved(&cluster.devices().settings(), name)?;
     StreamCatalog::clone(&cluster.hub().streams()).add(name, partitions, retention)?;
     Ok(())
@@ -325,7 +299,6 @@ async fn change(
     edit: impl Fn(&mut StreamCatalog) -> Result<NamedStream, StreamError> + Send + Sync,
 ) -> Result<NamedStream, ChangeError> {
     cluster.latest_settings().await?;
-    check_level(cluster)?;
     for _ in 0..ATTEMPTS_MAX {
         let stored = cluster.setting(CATALOG_SETTING);
         let unreadable =

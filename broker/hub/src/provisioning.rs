@@ -12,11 +12,8 @@ use fleetline_dps::enrollment::TpmAttestation;
 use fleetline_dps::names::Address;
 use fleetline_dps::registration::{Operation, RegistrationRequest};
 use fleetline_settings::trusted_ca::TrustedCa;
-use fleetline_types::Feature;
 
-use crate::devices::hub::DeviceHub;
 use crate::http::mount::PeerInfo;
-use crate::stream::HubError;
 
 /// The ID of a device that no hub has. A hub that supports handovers answers its GET with [`HANDOVER_ANNOUNCEMENT`].
 ///
@@ -25,17 +22,6 @@ use crate::stream::HubError;
 pub const HANDOVER_PROBE: &str = "fleetline-handover-probe-7f3c9a41d2e85b60";
 /// The text of the error `DeviceNotFound` for [`HANDOVER_PROBE`]. Neither constant may ever change.
 pub const HANDOVER_ANNOUNCEMENT: &str = "this hub supports handovers";
-
-/// Whether the hub supports handovers, even if this node has missed that the feature level has risen.
-///
-/// # Errors
-/// As [`DeviceHub::sync_settings`].
-pub async fn supports_handovers(hub: &dyn DeviceHub) -> Result<bool, HubError> {
-    if !hub.supports(Feature::DeviceMoves) {
-        hub.latest_settings().await?;
-    }
-    Ok(hub.supports(Feature::DeviceMoves))
-}
 
 /// A device that wants to register. Nothing about it has been verified.
 #[derive(Clone)]

@@ -1,4 +1,4 @@
-//! Runs queries across partitions, for the query route and for services. It needs feature level 3.
+//! Runs queries across partitions, for the query route and for services.
 //!
 //! Each partition's leader evaluates the query on its own rows (`fleetline_devices::search`). This module sends the requests,
 //! merges aggregates, and cuts the result into pages.

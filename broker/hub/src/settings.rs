@@ -18,22 +18,16 @@ use fleetline_access::policy::Policy;
 use fleetline_access::settings::{AccessSettings, Versions};
 use fleetline_settings::definitions::access::ACCESS;
 use fleetline_settings::definitions::authorities::AUTHORITIES;
-use fleetline_settings::definitions::limits::{LIMITS, Limits};
-use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge};
-use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;
 use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::policies::POLICIES;
-use fleetline_settings::definitions::signalr::SIGNALR;
-use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_settings::{SETTINGS, Setting};
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 /// A snapshot of the hub settings.
 ///
-/// The fields are those of release 0.2.0, and no more are added. [`HubSettings::get`] reads the stored values, so it doesn't see a
-/// change to a field.
+/// The settings of `broker/access` are fields, because their declarations have no Rust type. Read the others with
+/// [`HubSettings::get`].
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct HubSettings {
     /// The hub's own name, as in connection strings.
@@ -42,59 +36,19 @@ pub struct HubSettings {
     pub host_names: Vec<String>,
     /// The shared access policies by name.
     pub policies: BTreeMap<String, Policy>,
-    /// The version of `policies`.
-    pub policies_version: u64,
     /// IP rules and other restrictions on connections.
     pub access: Access,
-    /// The version of `access`.
-    pub access_version: u64,
     /// The device CAs by name.
     pub authorities: BTreeMap<String, DeviceAuthority>,
-    /// The version of `authorities`.
-    pub authorities_version: u64,
     /// The private state of this snapshot, including the certificate verifiers of the device CAs.
-    pub judges: SettingsCache,
-    /// The SignalR setting, which the SignalR service parses itself.
-    pub realtime: serde_json::Value,
-    /// The version of `realtime`.
-    pub realtime_version: u64,
-    /// The rate limits for devices. There are none if the setting can't be parsed.
-    pub limits: Limits,
-    /// The version of `limits`.
-    pub limits_version: u64,
-    /// MQTT topic filters by the name of their event hub.
-    pub topic_streams: BTreeMap<String, Vec<String>>,
-    /// The version of `topic_streams`.
-    pub topic_streams_version: u64,
-    /// The groups of MQTT clients without their deny rules. To authorize a client, use `try_get(&MQTT_GROUPS)`.
-    pub mqtt_groups: BTreeMap<String, MqttGroup>,
-    /// The version of `mqtt_groups`.
-    pub mqtt_groups_version: u64,
-    /// The bridges to other MQTT brokers.
-    pub mqtt_bridges: BTreeMap<String, MqttBridge>,
-    /// The version of `mqtt_bridges`.
-    pub mqtt_bridges_version: u64,
+    pub cache: SettingsCache,
     /// The OIDC setting. OIDC is off if the setting can't be parsed.
     pub sign_in: SignIn,
-    /// The version of `sign_in`.
-    pub sign_in_version: u64,
     /// This node's cache of the OIDC provider's metadata and keys. It outlives the snapshot ([`HubSettings::after`]).
     pub issuer: Issuer,
 }
 
-fleetline_types::debug_without_secrets!(HubSettings { host_name, host_names, policies, access, limits });
-
-/// A group of MQTT clients as release 0.2.0 knows it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct MqttGroup {
-    /// The condition that members meet.
-    pub r#where: String,
-    /// Topic filters that members may publish to.
-    pub publish: Vec<String>,
-    /// Topic filters that members may subscribe to.
-    pub subscribe: Vec<String>,
-}
+fleetline_types::debug_without_secrets!(HubSettings { host_name, host_names, policies, access });
 
 impl HubSettings {
     /// Takes a snapshot. `stored` returns a setting's version and value by its name.
@@ -103,36 +57,16 @@ impl HubSettings {
         host_names: &[String],
         stored: impl Fn(&str) -> Option<(u64, Bytes)>,
     ) -> HubSettings {
-        let mut cache = SettingsCache::new(stored);
-        let policy_streams = parse(POLICIES.name, &cache.entry(POLICIES.name).bytes);
-        // A policy must not apply without its restriction.
-        let policies = if policy_streams.is_some() { cache.parse(POLICIES.name) } else { BTreeMap::new() };
-        cache.policy_streams = Arc::new(policy_streams.unwrap_or_default());
-        let version = |name| cache.entry(name).version;
-        let access = cache.entry(ACCESS.name);
+        let cache = SettingsCache::new(stored);
         HubSettings {
             host_name: host_name.to_owned(),
             host_names: host_names.to_vec(),
-            policies,
-            policies_version: version(POLICIES.name),
-            access: parse(ACCESS.name, &access.bytes).unwrap_or_else(Access::nobody),
-            access_version: access.version,
+            policies: cache.parse(POLICIES.name),
+            access: parse(ACCESS.name, &cache.entry(ACCESS.name).bytes).unwrap_or_else(Access::nobody),
             authorities: cache.parse(AUTHORITIES.name),
-            authorities_version: version(AUTHORITIES.name),
-            realtime: cache.parse(SIGNALR.name),
-            realtime_version: version(SIGNALR.name),
-            limits: cache.parse(LIMITS.name),
-            limits_version: version(LIMITS.name),
-            topic_streams: cache.parse(TOPIC_STREAMS.name),
-            topic_streams_version: version(TOPIC_STREAMS.name),
-            mqtt_groups: cache.parse(MQTT_GROUPS.name),
-            mqtt_groups_version: version(MQTT_GROUPS.name),
-            mqtt_bridges: cache.parse(MQTT_BRIDGES.name),
-            mqtt_bridges_version: version(MQTT_BRIDGES.name),
             sign_in: cache.parse(OIDC.name),
-            sign_in_version: version(OIDC.name),
             issuer: Issuer::default(),
-            judges: cache,
+            cache,
         }
     }
 
@@ -162,7 +96,7 @@ impl HubSettings {
         &self,
         setting: &Setting<T>,
     ) -> &Result<T, T> {
-        let entry = self.judges.entry(setting.name);
+        let entry = self.cache.entry(setting.name);
         let value = entry
             .parsed
             .get_or_init(|| Box::new(parse::<T>(setting.name, &entry.bytes).ok_or_else(T::default)));
@@ -174,7 +108,7 @@ impl HubSettings {
     /// # Panics
     /// If the setting is not listed in [`SETTINGS`].
     pub fn version<T>(&self, setting: &Setting<T>) -> u64 {
-        self.judges.entry(setting.name).version
+        self.cache.entry(setting.name).version
     }
 
     /// The value of a setting as the REST API returns it.
@@ -182,12 +116,12 @@ impl HubSettings {
     /// # Panics
     /// If the setting is not listed in [`SETTINGS`].
     pub fn json<T>(&self, setting: &Setting<T>) -> serde_json::Value {
-        setting.to_json(&self.judges.entry(setting.name).bytes)
+        setting.to_json(&self.cache.entry(setting.name).bytes)
     }
 
     /// The named streams.
     pub fn streams(&self) -> &Arc<StreamCatalog> {
-        &self.judges.streams
+        &self.cache.streams
     }
 
     /// Carries the cache of the OIDC provider over from the previous snapshot.
@@ -214,10 +148,6 @@ impl AccessSettings for HubSettings {
         &self.policies
     }
 
-    fn policy_streams(&self, name: &str) -> &[String] {
-        self.judges.policy_streams.get(name).map(|policy| policy.streams.as_slice()).unwrap_or_default()
-    }
-
     fn access(&self) -> &Access {
         &self.access
     }
@@ -236,10 +166,10 @@ impl AccessSettings for HubSettings {
 
     fn versions(&self) -> Versions {
         Versions {
-            policies: self.policies_version,
-            access: self.access_version,
-            authorities: self.authorities_version,
-            sign_in: self.sign_in_version,
+            policies: self.version(&POLICIES),
+            access: self.version(&ACCESS),
+            authorities: self.version(&AUTHORITIES),
+            sign_in: self.version(&OIDC),
         }
     }
 }
@@ -261,17 +191,8 @@ pub struct SettingsCache {
     /// One entry for each of [`SETTINGS`].
     entries: Arc<[Entry]>,
     streams: Arc<StreamCatalog>,
-    /// By the name of the policy.
-    policy_streams: Arc<BTreeMap<String, PolicyStreams>>,
     /// The TLS listener owns the verifiers' type, and it is in a higher crate.
     verifiers: OnceLock<Arc<dyn Any + Send + Sync>>,
-}
-
-/// The field of a stored policy that [`Policy`] lacks.
-#[derive(Deserialize)]
-struct PolicyStreams {
-    #[serde(default)]
-    streams: Vec<String>,
 }
 
 struct Entry {
@@ -289,12 +210,7 @@ impl SettingsCache {
         };
         let catalog = stored(CATALOG_SETTING).and_then(|(_, bytes)| StreamCatalog::decode(&bytes));
         let streams = Arc::new(catalog.unwrap_or_default());
-        SettingsCache {
-            entries: SETTINGS.iter().map(entry).collect(),
-            streams,
-            policy_streams: Arc::default(),
-            verifiers: OnceLock::new(),
-        }
+        SettingsCache { entries: SETTINGS.iter().map(entry).collect(), streams, verifiers: OnceLock::new() }
     }
 
     fn entry(&self, name: &str) -> &Entry {
@@ -309,7 +225,7 @@ impl SettingsCache {
     }
 
     /// The certificate verifiers, which `make` builds on the first call. Returns `None` if the first call used another type.
-    pub fn get<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> T) -> Option<Arc<T>> {
+    pub fn verifiers<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> T) -> Option<Arc<T>> {
         self.verifiers.get_or_init(|| Arc::new(make())).clone().downcast().ok()
     }
 }
@@ -326,16 +242,17 @@ impl Clone for SettingsCache {
         SettingsCache {
             entries: self.entries.clone(),
             streams: self.streams.clone(),
-            policy_streams: self.policy_streams.clone(),
             verifiers: OnceLock::new(),
         }
     }
 }
 
-/// Snapshots are compared by their public fields.
+/// Compares what is stored.
 impl PartialEq for SettingsCache {
-    fn eq(&self, _: &SettingsCache) -> bool {
-        true
+    fn eq(&self, other: &SettingsCache) -> bool {
+        let is_same =
+            |(own, other): (&Entry, &Entry)| own.version == other.version && own.bytes == other.bytes;
+        self.streams == other.streams && self.entries.iter().zip(other.entries.iter()).all(is_same)
     }
 }
 
@@ -344,6 +261,8 @@ impl Eq for SettingsCache {}
 #[cfg(test)]
 mod tests {
     use fleetline_settings::definitions::mqtt::MQTT;
+    use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;
+    use serde::Serialize;
     use serde_json::{Value, json};
 
     use super::*;
@@ -382,7 +301,7 @@ mod tests {
         );
         for unreadable in ["{", r#"{"ipRules":"all"}"#, "[1]"] {
             let settings = with(ACCESS.name, unreadable);
-            assert_eq!((admitted(&settings), settings.access_version), ([false; 2], 3));
+            assert_eq!((admitted(&settings), settings.version(&ACCESS)), ([false; 2], 3));
         }
         assert!(with(MQTT_GROUPS.name, "").try_get(&MQTT_GROUPS).is_some());
         assert!(with(MQTT_GROUPS.name, "[1]").try_get(&MQTT_GROUPS).is_none());
@@ -397,9 +316,7 @@ mod tests {
             with(POLICIES.name, json!({ "app": policy }).to_string())
         };
         let settings = stored(json!(["alarms"]));
-        let copy = HubSettings { host_name: "other".to_owned(), ..settings.clone() };
-        assert_eq!((copy.policies.len(), copy.policy_streams("app")), (1, &["alarms".to_owned()][..]));
-        assert!(settings.policy_streams("other").is_empty());
+        assert_eq!(settings.policies["app"].streams, ["alarms"]);
         assert!(stored(json!("alarms")).policies.is_empty());
     }
 

@@ -6,9 +6,6 @@
 //!
 //! This module knows nothing about protocols, timeouts or TLS.
 
-#[allow(missing_docs)]
-mod compat;
-
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -16,8 +13,6 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-#[doc(hidden)]
-pub use self::compat::{poll_into, trim};
 use crate::memory_pool::MemoryPool;
 use crate::memory_pool::input::{InputShare, is_limited};
 use crate::memory_pool::output::{Stall, is_counted};

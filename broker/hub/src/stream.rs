@@ -62,7 +62,7 @@ pub trait Hub: Send + Sync + 'static {
         wait: Duration,
     ) -> Result<ReadReply, HubError>;
 
-    /// Deletes a partition's records before an offset, or all its records, and returns its start. It needs feature level 4.
+    /// Deletes a partition's records before an offset, or all its records, and returns its start.
     /// The caller checks that the partition's stream allows it.
     async fn delete_records(
         &self,
@@ -184,9 +184,9 @@ pub trait Hub: Send + Sync + 'static {
         expect!(self.call(Request::CheckpointRead { partition, group: group.to_owned() }).await?, Checkpoint)
     }
 
-    /// The node's memory pool. All hubs that keep this default share one pool, which has no limits.
+    /// The node's memory pool. The default is a new pool without limits.
     fn memory_pool(&self) -> MemoryPool {
-        crate::memory_pool::compat::POOL.clone()
+        MemoryPool::default()
     }
 
     /// The audit log.
@@ -236,9 +236,7 @@ pub fn leading(request: &Request, partitions: u32) -> Option<PartitionId> {
         Request::Metadata
         | Request::LocalPartitions
         | Request::Change(_)
-        | Request::ChangeLeaders(_)
         | Request::ReplicationFactor { .. }
-        | Request::DrainNode { .. }
         | Request::RecoverPartitions { .. }
         | Request::SearchAuditLog(_)
         | Request::AccessSetting { .. }

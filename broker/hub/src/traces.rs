@@ -19,9 +19,6 @@ pub struct Propagator {
     pub parent: fn(&Span) -> Option<String>,
 }
 
-#[doc(hidden)]
-pub use Propagator as Ties;
-
 static PROPAGATOR: OnceLock<Propagator> = OnceLock::new();
 
 /// Installs the propagator for the life of the process.

@@ -3,17 +3,12 @@
 //! Both are free-form JSON, so no declaration marks them. A registry password is a member `password` anywhere below
 //! `registryCredentials`. In a layered deployment, one member name can hold several parts of that path.
 //!
-//! Not here: who gets them. That is the decision of [`Viewer`].
+//! Not here: who gets them. That is the decision of [`crate::viewer::Viewer`].
 
 use bytes::Bytes;
-use fleetline_access::Principal;
-use fleetline_batch::RecordView;
-use fleetline_devices::endpoints;
 use fleetline_iothub::model::json_text;
 use fleetline_settings::url_credentials::REDACTED;
 use serde_json::Value;
-
-use crate::viewer::Viewer;
 
 /// In lower case. The IoT Edge agent ignores the case of these names.
 const REGISTRIES: &str = "registrycredentials";
@@ -21,32 +16,6 @@ const PASSWORD: &str = "password";
 /// The desired property with a rollout's offer.
 const OFFER: &str = "update";
 const SIGNATURE: &str = "?sig=";
-
-/// The name of [`Viewer::sees_secrets`] in release 0.4.0.
-#[doc(hidden)]
-pub fn may_see(principal: &Principal) -> bool {
-    Viewer::of(principal).sees_secrets()
-}
-
-/// The same for [`Viewer::of_consumer`].
-#[doc(hidden)]
-pub fn may_consume(principal: &Principal) -> bool {
-    Viewer::of_consumer(principal).sees_secrets()
-}
-
-/// The name of [`Viewer::json`] in release 0.4.0.
-#[doc(hidden)]
-pub fn shown_to(principal: &Principal, value: Value) -> Value {
-    Viewer::of(principal).json(value)
-}
-
-/// The part of [`Viewer::redact`] that release 0.4.0 has.
-#[doc(hidden)]
-pub fn hide_in_event(record: &mut RecordView, sees_secrets: impl FnOnce() -> bool) {
-    if record.endpoints & endpoints::EVENTS != 0 {
-        Viewer::new(true, sees_secrets()).redact(record);
-    }
-}
 
 /// Removes the passwords and the signatures, also from strings that hold JSON.
 pub fn hide(value: &mut Value) {
@@ -166,11 +135,11 @@ fn ends_with(name: &str, field: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_access::Principal;
     use fleetline_access::oidc::Role;
-    use fleetline_batch::RecordRef;
     use serde_json::json;
 
-    use super::*;
+    use crate::viewer::Viewer;
 
     #[test]
     fn the_event_hubs_roles_get_secrets_only_as_consumers() {
@@ -178,15 +147,9 @@ mod tests {
             [(Role::EventsReceiver, true), (Role::EventsOwner, true), (Role::Reader, false)]
         {
             let principal = Principal::Oidc { name: "anna".into(), roles: vec![role], policies: Vec::new() };
-            assert_eq!(may_consume(&principal), expected, "{role:?}");
-            assert!(!may_see(&principal), "{role:?}");
+            assert_eq!(Viewer::of_consumer(&principal).sees_secrets(), expected, "{role:?}");
+            assert!(!Viewer::of(&principal).sees_secrets(), "{role:?}");
         }
-    }
-
-    #[test]
-    fn telemetry_needs_no_permission_lookup() {
-        let message = RecordRef { device: b"a", endpoints: endpoints::TELEMETRY, ..RecordRef::default() };
-        hide_in_event(&mut message.alone().unwrap(), || panic!("looked up the permission"));
     }
 
     #[test]
@@ -203,7 +166,7 @@ mod tests {
         let with_role =
             |role| Principal::Oidc { name: "anna".into(), roles: vec![role], policies: Vec::new() };
         for role in [Role::Operator, Role::TwinContributor, Role::DataReader] {
-            assert_eq!(shown_to(&with_role(role), value.clone()), value);
+            assert_eq!(Viewer::of(&with_role(role)).json(value.clone()), value);
         }
         let registry = json!({ "RegistryCredentials": { "acr": { "username": "u" } } });
         let hidden = json!([
@@ -213,6 +176,6 @@ mod tests {
             { "url": "https://hub/updates/7/pump?sig=REDACTED" },
             r#"["https://hub/updates/7/a?sig=REDACTED","https://hub/updates/7/b?sig=REDACTED"#,
         ]);
-        assert_eq!(shown_to(&with_role(Role::Reader), value), hidden);
+        assert_eq!(Viewer::of(&with_role(Role::Reader)).json(value), hidden);
     }
 }

@@ -56,7 +56,7 @@ impl Viewer {
     /// An Event Hubs or Kafka consumer. It gets events only if a route has copied them to its stream, so it gets their twins unless
     /// its policy excludes `twins/read`.
     ///
-    /// As in release 0.3.0, a policy gets the secrets in the streams that it lists, and in the twins that it may read. An Event
+    /// A policy gets the secrets in the streams that it lists, and in the twins that it may read. An Event
     /// Hubs role gets whole events, as in Azure.
     pub fn of_consumer(principal: &Principal) -> Viewer {
         let (has_events_role, gets_secrets) = match principal {
@@ -126,7 +126,6 @@ mod tests {
     use fleetline_batch::RecordRef;
 
     use super::*;
-    use crate::settings::HubSettings;
 
     const BODY: &str = r#"{"registryCredentials":{"password":"hunter2"},"wifi":"key"}"#;
     const WITHOUT_SECRET: &str = r#"{"registryCredentials":{},"wifi":"key"}"#;
@@ -154,10 +153,9 @@ mod tests {
     #[test]
     fn an_exclusion_also_holds_for_the_streams_that_a_policy_lists() {
         let mut policy = default_policies(String::new).remove("service").unwrap();
-        let seen = |policy| {
-            let streams = vec!["copies".to_owned()];
-            bodies(Viewer::of_consumer(&Principal::Policy { name: "viewer".to_owned(), policy, streams }))
-        };
+        policy.streams = vec!["copies".to_owned()];
+        let seen =
+            |policy| bodies(Viewer::of_consumer(&Principal::Policy { name: "viewer".to_owned(), policy }));
         assert_eq!(seen(policy.clone()), [BODY; 4]);
         policy.actions = vec!["!twins/read".to_owned()];
         assert_eq!(seen(policy), ["", "", BODY, BODY]);
@@ -175,7 +173,7 @@ mod tests {
         for (actions, over_rest, as_consumer) in rows {
             let mut policy = default_policies(String::new).remove("service").unwrap();
             policy.actions = actions.iter().map(|name| (*name).to_owned()).collect();
-            let principal = Principal::of_policy(&HubSettings::default(), "viewer", &policy);
+            let principal = Principal::of_policy("viewer", &policy);
             assert_eq!(bodies(Viewer::of(&principal)), over_rest, "{actions:?}");
             assert_eq!(bodies(Viewer::of_consumer(&principal)), as_consumer, "{actions:?}");
         }

@@ -423,7 +423,6 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cached_record_is_not_reported_from_inside_a_gap() {
         let original = MemoryHub::new(MemoryOptions::default());
-        original.raise_level(fleetline_types::FEATURE_LEVEL);
         store_telemetry(&original);
         let backup = original.back_up(PartitionId(0));
         store_telemetry(&original);

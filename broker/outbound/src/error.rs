@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use fleetline_types::cause::Cause;
+use fleetline_types::cause::{Cause, without_tags};
 
 use crate::Refusal;
 
@@ -19,7 +19,7 @@ pub enum OutboundError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// The name lookup, the connection or the request failed. The destination may have received the request.
-    #[error("{0}")]
+    #[error("{}", without_tags(.0))]
     Failed(String),
     /// The response body is longer than this many bytes.
     #[error("the response is larger than {0} bytes")]
@@ -35,6 +35,11 @@ impl OutboundError {
     /// Whether this is [`OutboundError::paused`]: nothing was sent, and the destination hasn't failed.
     pub fn is_paused(&self) -> bool {
         matches!(self, OutboundError::Failed(text) if Cause::OutboundPaused.is_in(text))
+    }
+
+    /// Whether the destination's certificate is not accepted, so another attempt would fail too.
+    pub fn is_certificate_refused(&self) -> bool {
+        matches!(self, OutboundError::Failed(text) if Cause::CertificateRefused.is_in(text))
     }
 }
 
@@ -78,6 +83,13 @@ mod tests {
     use std::io;
 
     use super::*;
+
+    #[test]
+    fn a_cause_is_recognized_but_not_shown() {
+        let error = OutboundError::Failed(Cause::CertificateRefused.attach("refused"));
+        assert!(error.is_certificate_refused() && !error.is_paused());
+        assert_eq!(error.to_string(), "refused");
+    }
 
     #[test]
     fn a_refused_certificate_is_found_inside_io_errors() {

@@ -19,10 +19,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_access::audit::{Found, Matches, Search};
+use fleetline_access::audit::{Found, Search};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
-use fleetline_types::{Feature, NodeId};
+use fleetline_types::NodeId;
 use futures::future::{join_all, try_join_all};
 use tokio::time::timeout;
 
@@ -70,30 +70,20 @@ impl AuditReplication {
 #[async_trait]
 impl Service for AuditReplication {
     async fn run(self: Arc<Self>) {
-        let mut changes = self.cluster.changes();
-        while !is_replicated(&*self.cluster) {
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
         let feeds = self.cluster.devices().audit().feeds();
         join_all(feeds.iter().map(|feed| replicate_files::run(&*self.cluster, feed))).await;
     }
 }
 
-fn is_replicated(cluster: &dyn Cluster) -> bool {
-    cluster.devices().supports(Feature::AuditReplication)
-}
-
 /// Whether a response should wait for the copy of its line. That is useless without another node.
 fn is_awaited(cluster: &dyn Cluster) -> bool {
-    is_replicated(cluster) && cluster.alive().len() > 1
+    cluster.alive().len() > 1
 }
 
 /// Searches the replicated logs that none of the nodes `present` has. Each page comes with the node that has written its log.
 ///
 /// A present node may have some of these lines too, for example if its disk was reset to an earlier state. Files that got a new ID
-/// were copied twice. [`Matches::add_copy`] removes both kinds of duplicates.
+/// were copied twice. `Matches::add_copy` removes both kinds of duplicates.
 ///
 /// # Errors
 /// If the partition with the copies doesn't answer in time.
@@ -102,9 +92,6 @@ pub async fn search_copies(
     present: Vec<NodeId>,
     search: &Search,
 ) -> Result<Vec<(NodeId, Found)>, HubError> {
-    if !is_replicated(cluster) {
-        return Ok(Vec::new());
-    }
     let devices = cluster.devices();
     let read = async {
         let (logs, answers) =
@@ -118,22 +105,4 @@ pub async fn search_copies(
     };
     let late = |_| HubError::Unavailable(format!("partition {}", store::PARTITION));
     timeout(READ_TIMEOUT, read).await.map_err(late)?.map_err(hub_error)
-}
-
-/// [`search_copies`] for clients of release 0.4.0: at most `lines_max` lines of each log, from `since_ms` on.
-///
-/// # Errors
-/// As [`search_copies`].
-pub async fn absent_lines(
-    cluster: &dyn Cluster,
-    present: Vec<NodeId>,
-    since_ms: u64,
-    lines_max: usize,
-) -> Result<Vec<(NodeId, String)>, HubError> {
-    let search = Search { since_ms, limit: lines_max, ..Search::default() };
-    let mut all = Matches::new(Search { limit: usize::MAX, ..search.clone() }, usize::MAX);
-    for (node, page) in search_copies(cluster, present, &search).await? {
-        all.add_copy(node, Found { next: None, ..page });
-    }
-    Ok(all.finish_with_origins().lines)
 }

@@ -1,6 +1,6 @@
 //! The record of which resources `fleetline apply` has created, and may therefore prune.
 //!
-//! Each such resource has a document, from feature level 3 on. The document is written after the resource, so a crash can leave a
+//! Each such resource has a document. The document is written after the resource, so a crash can leave a
 //! resource that is never pruned, but no claim on a resource that somebody else creates later.
 
 pub mod listings;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
-use fleetline_types::{Feature, PartitionId, partition_of_key};
+use fleetline_types::{PartitionId, partition_of_key};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Codec;
@@ -98,9 +98,6 @@ pub async fn delete(devices: &dyn DeviceHub, section: &str, key: &str) -> Result
 ///
 /// A failure is only logged, because revoking access must not depend on a further partition.
 pub async fn release(devices: &dyn DeviceHub, section: &str, key: &str) {
-    if !devices.supports(Feature::HubFile) {
-        return;
-    }
     if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, delete(devices, section, key)).await, Ok(Ok(()))) {
         tracing::warn!(section, entry = ?key, "a partition doesn't answer: if a hub file once created this entry, pruning may still delete it");
     }

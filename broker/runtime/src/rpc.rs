@@ -50,7 +50,7 @@ impl<Q, R> Method<Q, R> {
         Method { service, number: Some(number), request, response }
     }
 
-    /// The method that gets all requests that don't start with the number of another method. It exists for released
+    /// The method that gets all requests that don't start with the number of another method. It exists for
     /// wire formats whose requests identify themselves.
     pub const fn unnumbered(service: ServiceId, request: Codec<Q>, response: Codec<R>) -> Self {
         Method { service, number: None, request, response }

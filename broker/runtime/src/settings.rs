@@ -8,17 +8,10 @@
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::settings::parse;
 pub use fleetline_settings::{Schema, Setting, checks, setting_enum, setting_struct};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-
-/// `try_leased_settings` without its result, as in release 0.4.0.
-#[doc(hidden)]
-pub async fn are_confirmed(devices: &dyn DeviceHub) -> bool {
-    devices.try_leased_settings().await.is_some()
-}
 
 /// Adds `watch` to [`Setting`].
 pub trait WatchSetting<T> {

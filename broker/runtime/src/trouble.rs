@@ -49,7 +49,7 @@ struct NodeTrouble {
 pub struct Troubles {
     /// Refused logins.
     pub refusals: Vec<Trouble>,
-    /// Abnormal disconnects. They are known from feature level 4 on.
+    /// Abnormal disconnects.
     pub disconnects: Vec<Trouble>,
     /// The nodes that didn't answer, including those of an earlier release.
     pub missing: Vec<NodeId>,

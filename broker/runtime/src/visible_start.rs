@@ -14,7 +14,7 @@
 //! 2. A topic's start moves only past such a certain loss, because Spark takes a position before the start for a loss.
 //! 3. A topic's end never decreases. So it moves past records that were deleted without a search.
 //!
-//! A named stream hides no records. But a recovery below feature level 4 renumbers it, and an earlier position is then before the
+//! A named stream hides no records. But a recovery by release 0.3.0 has renumbered it, and an earlier position is then before the
 //! start without any loss. So the leader of such a stream stores the first offset that it deletes.
 //!
 //! Not here: the last retained record (`visible` in `fleetline_hub`).
@@ -33,7 +33,8 @@ use fleetline_hub::devices::record_origin::{event_hubs, is_for};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, HubError, StoredBatch};
 use fleetline_hub::visible::{is_hub_event, search_backwards};
-use fleetline_types::{Feature, Gaps, Offset, PartitionId};
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
+use fleetline_types::{Gaps, Offset, PartitionId};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -66,7 +67,7 @@ struct TrimsRow {
     /// The ends of the last records of the latest trim, which may not have happened.
     #[prost(btree_map = "string, uint64", tag = "2")]
     planned: ByTopic,
-    /// The partition's start before that trim. This field and the following fields need [`Feature::StableOffsets`].
+    /// The partition's start before that trim. Release 0.3.0 stored neither this field nor the following fields.
     #[prost(uint64, tag = "3")]
     from: u64,
     /// The partition's start after that trim.
@@ -113,25 +114,17 @@ impl TrimsRow {
     }
 
     /// The row that follows this row when a trim of `range` is planned.
-    fn with_trim(
-        &self,
-        range: &Range<Offset>,
-        topics: &[String],
-        searched: &Searched,
-        level: u32,
-    ) -> TrimsRow {
+    fn with_trim(&self, range: &Range<Offset>, topics: &[String], searched: &Searched) -> TrimsRow {
         let mut row = TrimsRow::default();
         for (topic, end) in topics.iter().zip(&searched.ends) {
             row.deleted.extend(self.deleted_end(topic, range.start).map(|end| (topic.clone(), end)));
             row.planned.extend(end.map(|end| (topic.clone(), end)));
-            if Feature::StableOffsets.is_enabled_at(level) {
-                let bound = self.bound(topic, range.start);
-                let without_record = if searched.from > range.start.0 { searched.from } else { bound };
-                row.bounds.insert(topic.clone(), bound);
-                row.planned_bounds.insert(topic.clone(), end.unwrap_or(without_record));
-                row.first_starts.insert(topic.clone(), self.first_start(topic, range.start));
-                (row.from, row.to) = (range.start.0, range.end.0);
-            }
+            let bound = self.bound(topic, range.start);
+            let without_record = if searched.from > range.start.0 { searched.from } else { bound };
+            row.bounds.insert(topic.clone(), bound);
+            row.planned_bounds.insert(topic.clone(), end.unwrap_or(without_record));
+            row.first_starts.insert(topic.clone(), self.first_start(topic, range.start));
+            (row.from, row.to) = (range.start.0, range.end.0);
         }
         row
     }
@@ -153,7 +146,6 @@ struct Searched {
 /// Records which topics lose records when retention deletes `range`. The partition's leader calls this before each trim.
 pub async fn before_trim(cluster: &dyn Cluster, partition: PartitionId, range: Range<Offset>) {
     let devices = cluster.devices();
-    let level = devices.feature_level();
     if partition.stream_number().is_some() && range.start >= Gaps::LOWEST_END {
         let change = |row: Option<&TrimsRow>| {
             let from = row.map(|row| row.from).filter(|from| *from > 0).unwrap_or(range.start.0);
@@ -161,10 +153,10 @@ pub async fn before_trim(cluster: &dyn Cluster, partition: PartitionId, range: R
         };
         attempt(partition, WRITE_TIMEOUT, TRIMS.update(devices.as_ref(), partition, FIRST_KEY, change)).await;
     }
-    if !partition.is_of_devices() || !Feature::NamedStreams.is_enabled_at(level) {
+    if !partition.is_of_devices() {
         return;
     }
-    let mut topics: Vec<String> = devices.settings().topic_streams.keys().cloned().collect();
+    let mut topics: Vec<String> = devices.settings().get(&TOPIC_STREAMS).keys().cloned().collect();
     topics.push(HUB_TOPIC.to_owned());
     let mut searched = Searched { from: range.end.0, ends: vec![None; topics.len()] };
     let hub = cluster.hub();
@@ -174,11 +166,7 @@ pub async fn before_trim(cluster: &dyn Cluster, partition: PartitionId, range: R
         let row = row.cloned().unwrap_or_default();
         // A former leader can be late.
         let is_outdated = range.start.0 < row.from;
-        Ok::<_, AskError>(Some(if is_outdated {
-            row
-        } else {
-            row.with_trim(&range, &topics, &searched, level)
-        }))
+        Ok::<_, AskError>(Some(if is_outdated { row } else { row.with_trim(&range, &topics, &searched) }))
     };
     attempt(partition, WRITE_TIMEOUT, TRIMS.update(devices.as_ref(), partition, KEY, change)).await;
 }
@@ -278,7 +266,7 @@ pub async fn topic_start(
     event_hub: Option<&str>,
     start: Offset,
 ) -> Result<Offset, HubError> {
-    if !partition.is_of_devices() || start.0 == 0 || !devices.supports(Feature::StableOffsets) {
+    if !partition.is_of_devices() || start.0 == 0 {
         return Ok(start);
     }
     Ok(Offset(read(devices, partition, KEY).await?.topic_start(event_hub.unwrap_or(HUB_TOPIC), start)))
@@ -302,48 +290,39 @@ pub async fn empty_topic_end(
 
 #[cfg(test)]
 mod tests {
-    use fleetline_types::FEATURE_LEVEL;
-
     use super::*;
 
     const TOPICS: [&str; 2] = ["t", HUB_TOPIC];
 
     /// Plans a trim whose search has gone back to `searched_from`.
-    fn plan(
-        row: &TrimsRow,
-        range: Range<u64>,
-        searched_from: u64,
-        ends: [Option<u64>; 2],
-        level: u32,
-    ) -> TrimsRow {
+    fn plan(row: &TrimsRow, range: Range<u64>, searched_from: u64, ends: [Option<u64>; 2]) -> TrimsRow {
         let searched = Searched { from: searched_from, ends: ends.to_vec() };
-        row.with_trim(&(Offset(range.start)..Offset(range.end)), &TOPICS.map(str::to_owned), &searched, level)
+        row.with_trim(&(Offset(range.start)..Offset(range.end)), &TOPICS.map(str::to_owned), &searched)
     }
 
     #[test]
     fn the_stored_forms_are_pinned() {
-        let first = plan(&TrimsRow::default(), 0..3, 0, [None, Some(3)], 3);
-        let level_3: &[u8] = b"\x0a\x02\x10\x03\x12\x05\x0a\x01t\x10\x04";
-        assert_eq!(plan(&first, 3..5, 3, [Some(4), None], 3).encode_to_vec(), level_3);
+        let first = TrimsRow::decode(&b"\x12\x02\x10\x03"[..]).unwrap();
+        let ends: &[u8] = b"\x0a\x02\x10\x03\x12\x05\x0a\x01t\x10\x04";
         let bounds = b"\x2a\x02\x10\x03\x2a\x05\x0a\x01t\x10\x03";
         let planned_bounds = b"\x32\x02\x10\x03\x32\x05\x0a\x01t\x10\x04";
         let first_starts = b"\x3a\x02\x10\x03\x3a\x05\x0a\x01t\x10\x03";
-        let level_4 =
-            [level_3, &b"\x18\x03\x20\x05"[..], &bounds[..], &planned_bounds[..], &first_starts[..]].concat();
-        assert_eq!(plan(&first, 3..5, 3, [Some(4), None], FEATURE_LEVEL).encode_to_vec(), level_4);
+        let whole =
+            [ends, &b"\x18\x03\x20\x05"[..], &bounds[..], &planned_bounds[..], &first_starts[..]].concat();
+        assert_eq!(plan(&first, 3..5, 3, [Some(4), None]).encode_to_vec(), whole);
     }
 
     #[test]
     fn an_end_passes_hidden_records_only_if_they_were_not_searched() {
         let ends = |row: &TrimsRow, start: u64| TOPICS.map(|topic| row.bound(topic, Offset(start)));
-        let row = plan(&TrimsRow::default(), 0..10, 0, [None, Some(7)], FEATURE_LEVEL);
+        let row = plan(&TrimsRow::default(), 0..10, 0, [None, Some(7)]);
         assert_eq!((ends(&row, 0), ends(&row, 10)), ([0, 0], [0, 7]));
         // The search has run out of time.
-        let row = plan(&row, 10..20, 15, [None, Some(17)], FEATURE_LEVEL);
+        let row = plan(&row, 10..20, 15, [None, Some(17)]);
         assert_eq!((ends(&row, 0), ends(&row, 10), ends(&row, 20)), ([0, 7], [0, 7], [15, 17]));
         // The trim to 30 has not been recorded.
         assert_eq!(ends(&row, 30), [30, 30]);
-        let row = plan(&row, 30..40, 30, [None, None], FEATURE_LEVEL);
+        let row = plan(&row, 30..40, 30, [None, None]);
         assert_eq!(ends(&row, 40), [30, 30]);
         assert_eq!(TOPICS.map(|topic| row.deleted_end(topic, Offset(40))), [None, Some(17)]);
         assert_eq!(TOPICS.map(|topic| row.topic_start(topic, Offset(40))), [0, 17]);

@@ -27,11 +27,6 @@ impl Position {
         Position(format!("{time}_{}{hash:016x}", u8::from(is_final)))
     }
 
-    /// The position of a line, unless it has no time.
-    pub fn of_line(line: &str) -> Option<Position> {
-        time_of(line).map(|time| Position::of(time, line))
-    }
-
     /// Reads the text of a [`Found::next`].
     pub fn parse(text: &str) -> Option<Position> {
         let (time, rest) = text.split_once('_')?;
@@ -81,11 +76,6 @@ struct Fields {
 }
 
 impl Search {
-    /// Whether it selects by anything but the earliest time.
-    pub fn has_filters(&self) -> bool {
-        *self != Search { since_ms: self.since_ms, limit: self.limit, ..Search::default() }
-    }
-
     /// A crash can leave a partial line, which matches nothing.
     fn matches(&self, line: &str) -> bool {
         serde_json::from_str::<Fields>(line).is_ok_and(|fields| {

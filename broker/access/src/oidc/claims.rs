@@ -7,7 +7,6 @@ use serde_json::{Map, Value};
 
 use super::roles::Role;
 use crate::error::LoginError;
-use crate::policy::{Policy, Right, permits};
 use crate::principal::NamedPolicy;
 use crate::settings::AccessSettings;
 
@@ -35,22 +34,6 @@ pub struct Identity {
     pub roles: Vec<Role>,
     /// It is also allowed if one of these policies allows it.
     pub policies: Vec<NamedPolicy>,
-}
-
-impl Identity {
-    /// The policy of a role that allows a request.
-    ///
-    /// # Errors
-    /// [`LoginError::Forbidden`].
-    pub fn policy(
-        &self,
-        rights: &[Right],
-        action: &str,
-        device: Option<&str>,
-    ) -> Result<&'static Policy, LoginError> {
-        let mut policies = self.roles.iter().map(|role| role.policy());
-        policies.find(|policy| permits(policy, rights, action, device)).ok_or(LoginError::Forbidden)
-    }
 }
 
 /// An MQTT client with a valid token.

@@ -14,7 +14,6 @@
 //! The functions of this module serve the console. [`apps`] runs the same flow for function apps.
 
 pub mod apps;
-mod compat;
 
 use std::sync::Arc;
 
@@ -26,8 +25,6 @@ use serde_json::Value;
 use thiserror::Error;
 use tracing::{debug, warn};
 
-#[doc(hidden)]
-pub use self::compat::finish;
 use super::claims::{self, Claims};
 use super::keys_and_discovery::{Metadata, Provider};
 use super::requests::{RequestError, is_temporary, secure_url};

@@ -155,6 +155,7 @@ static POLICIES: LazyLock<Vec<Policy>> = LazyLock::new(|| {
         primary_key: String::new(),
         secondary_key: String::new(),
         devices: Vec::new(),
+        streams: Vec::new(),
         actions: row.actions.iter().map(|action| (*action).to_owned()).collect(),
     };
     ROWS.iter().map(policy).collect()
@@ -193,7 +194,6 @@ impl Role {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::permits;
 
     /// The table is in order, each name leads back to its role, and no role of a service is a person's.
     #[test]
@@ -242,7 +242,7 @@ mod tests {
             (RegistryWrite, "settings/write", "--+-------"),
         ];
         for (right, action, expected) in rows {
-            let may = |row: &Row| permits(row.role.policy(), &[right], action, Some("d"));
+            let may = |row: &Row| row.role.policy().allows(right) && row.role.policy().covers_action(action);
             let found: String = ROWS.iter().map(|row| if may(row) { '+' } else { '-' }).collect();
             assert_eq!(found, format!("{expected}-"), "{right:?} {action}");
         }

@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 use super::flow::{Attempt, FlowError, Session, begin, complete, renew};
 use super::testkit::{AUDIENCE, CLIENT, TOPICS, TestIssuer};
 use super::*;
-use crate::login::service_login;
-use crate::policy::{Right, default_policies};
+use crate::login::verify_service;
+use crate::policy::default_policies;
 use crate::settings::TestSettings;
+use crate::{Action, Resource, authorize};
 
 const NOW: u64 = 1_795_500_938;
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
@@ -95,13 +96,12 @@ async fn services() {
     let token = issuer.service(NOW, &["IoT Hub Twin Contributor", "IoT Hub Registry Contributor"]);
     fetch_keys(&settings, NOW * 1000, Some(&token)).await.unwrap();
     let header = format!("Bearer {token}");
-    let may =
-        |right, action| service_login(&settings, NOW, Some(&header), &[right], action, Some("d")).map(drop);
-    assert_eq!(may(Right::ServiceConnect, "twins/write"), Ok(()));
-    assert_eq!(may(Right::RegistryWrite, "devices/write"), Ok(()));
-    // Not a right of one with an action of the other.
-    assert_eq!(may(Right::ServiceConnect, "devices/write"), Err(LoginError::Forbidden));
-    assert_eq!(may(Right::RegistryWrite, "settings/write"), Err(LoginError::Forbidden));
+    let principal = verify_service(&settings, NOW, Some(&header), Resource::Hub).unwrap();
+    let may = |action| authorize(&principal, action, Resource::Device("d"));
+    assert_eq!(may(Action::WriteTwins), Ok(()));
+    assert_eq!(may(Action::WriteDevices), Ok(()));
+    // It needs a permission of each role.
+    assert_eq!(may(Action::WriteSettings), Err(LoginError::Forbidden));
 }
 
 /// Keys are fetched at a limited rate. While the provider is unreachable, cached keys stay valid and other tokens get a
@@ -418,17 +418,14 @@ async fn sessions_end() {
     issuer.set_refresh_response(Some(json!({ "id_token": issuer.token(claims.clone()) })));
     let first = sign_in(&issuer, &settings, claims).await.unwrap();
     let renewal = first.renewal.unwrap();
-    let may = |settings: &TestSettings, token: &str, now_secs, right, action| {
-        service_login(settings, now_secs, Some(&format!("Bearer {token}")), &[right], action, None).map(drop)
+    let may = |settings: &TestSettings, token: &str, now_secs, action| {
+        let principal = verify_service(settings, now_secs, Some(&format!("Bearer {token}")), Resource::Hub)?;
+        authorize(&principal, action, Resource::Hub)
     };
-    let read = |settings: &TestSettings, token: &str, now_secs| {
-        may(settings, token, now_secs, Right::ServiceConnect, "twins/read")
-    };
+    let read =
+        |settings: &TestSettings, token: &str, now_secs| may(settings, token, now_secs, Action::ReadTwins);
     assert_eq!(read(&settings, &first.token, NOW), Ok(()));
-    assert_eq!(
-        may(&settings, &first.token, NOW, Right::RegistryRead, "devices/read"),
-        Err(LoginError::Forbidden)
-    );
+    assert_eq!(may(&settings, &first.token, NOW, Action::ReadDevices), Err(LoginError::Forbidden));
     assert_eq!(read(&settings, &first.token, NOW + 600), Err(LoginError::Expired));
     let gone = TestSettings { sign_in: SignIn::default(), ..settings.clone() };
     assert_eq!(read(&gone, &first.token, NOW), Err(LoginError::NoIssuer));

@@ -109,8 +109,8 @@ fn any_policy() -> impl Strategy<Value = Value> {
 }
 
 fn principal(value: &Value) -> Principal {
-    let NamedPolicy { name, policy, streams } = parse("app", value).unwrap();
-    Principal::Policy { name, policy, streams }
+    let NamedPolicy { name, policy } = parse("app", value).unwrap();
+    Principal::Policy { name, policy }
 }
 
 /// Each request that `new` allows and `old` refuses must be named, by one of its action names or by its description.

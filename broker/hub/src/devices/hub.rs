@@ -71,9 +71,7 @@ pub trait DeviceHub: Send + Sync + 'static {
     }
 
     /// The cluster's feature level as this node knows it.
-    fn feature_level(&self) -> u32 {
-        1
-    }
+    fn feature_level(&self) -> u32;
 
     /// Whether the cluster's feature level allows a feature.
     fn supports(&self, feature: Feature) -> bool {
@@ -106,9 +104,9 @@ pub trait DeviceHub: Send + Sync + 'static {
         self.now_ms()
     }
 
-    /// The node's memory pool. All hubs that keep this default share one pool, which has no limits.
+    /// The node's memory pool. The default is a new pool without limits.
     fn memory_pool(&self) -> MemoryPool {
-        crate::memory_pool::compat::POOL.clone()
+        MemoryPool::default()
     }
 
     /// How long the log lets writes wait for a shared sync. The default is no wait.
@@ -215,7 +213,6 @@ pub fn answered(answer: DeviceAnswer) -> Result<DeviceAnswer, AskError> {
 }
 
 /// A request to a node's gateway. Add no further query here: declare a `fleetline_runtime::rpc::Method`.
-/// The fields `refused`, `used` and `loudest` remain because release 0.2.0 asks and answers this way.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct GatewayCall {
     /// Notifications for sessions.
@@ -224,16 +221,16 @@ pub struct GatewayCall {
     /// Call a method of a connected device.
     #[prost(message, optional, tag = "2")]
     pub method: Option<MethodCall>,
-    /// Asks for this device's last refusal, unless it is empty. Release 0.1.0 ignores it.
+    /// Asks for this device's last refusal, unless it is empty.
     #[prost(string, tag = "3")]
     pub refused: String,
-    /// Asks for the recent rates of the node's devices. Release 0.1.0 ignores it.
+    /// Asks for the recent rates of the node's devices.
     #[prost(bool, tag = "4")]
     pub used: bool,
-    /// Asks for this many top senders. Release 0.1.0 ignores it.
+    /// Asks for this many top senders.
     #[prost(uint32, tag = "5")]
     pub loudest: u32,
-    /// The method can be called later, so a stopping node reports the device as offline. Releases up to 0.4.0 ignore it.
+    /// The method can be called later, so a stopping node reports the device as offline.
     #[prost(bool, tag = "6")]
     pub can_wait: bool,
 }
@@ -326,9 +323,6 @@ pub struct TopSender {
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
 }
-
-#[doc(hidden)]
-pub use TopSender as LoudDevice;
 
 /// The result of a direct method call.
 #[derive(Clone, PartialEq, Eq, prost::Message)]

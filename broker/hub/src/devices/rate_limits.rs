@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use fleetline_settings::definitions::limits::{Limits, Rates};
+use fleetline_settings::definitions::limits::{LIMITS, Limits, Rates};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -158,7 +158,7 @@ impl Limiter {
     pub(crate) async fn follow(self: Arc<Self>, hub: Arc<dyn DeviceHub>) {
         let mut before = (Instant::now(), [0; 3]);
         loop {
-            let limits = hub.settings().limits.clone();
+            let limits = hub.settings().get(&LIMITS).clone();
             let counts = [0, 1, 2].map(|at: usize| self.counts[at].load(Ordering::Relaxed));
             let seconds = before.0.elapsed().as_secs_f64().max(0.001);
             let used = [0, 1, 2].map(|at: usize| ((counts[at] - before.1[at]) as f64 / seconds) as u64);

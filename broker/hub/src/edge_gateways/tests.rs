@@ -32,7 +32,6 @@ fn keys(key: &str) -> AuthRow {
 impl World {
     fn new() -> World {
         let hub = MemoryHub::new(MemoryOptions { partitions: 4, ..MemoryOptions::default() });
-        hub.raise_level(Feature::EdgeGateways.level());
         let mut names = (0..100).map(|number| format!("child{number}"));
         let child =
             DeviceKey::device(names.find(|id| hub.partition_of(id) != hub.partition_of("g")).unwrap());

@@ -6,7 +6,7 @@
 use fleetline_access::route::{InvalidParameter, NoRoute};
 use fleetline_devices::ErrorReply;
 use fleetline_iothub::errors::{ERROR_CODE_HEADER, ErrorCode, http_body};
-use fleetline_types::cause::{CAUSE_HEADER, Cause};
+use fleetline_types::cause::{CAUSE_HEADER, Cause, without_tags};
 use http::{Response, StatusCode};
 use serde_json::Value;
 
@@ -173,7 +173,7 @@ impl From<HubError> for RestError {
             _ if error.is_definite() => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        let general = RestError::new(status, error.to_string());
+        let general = RestError::new(status, without_tags(&error.to_string()));
         let cause = matches!(error, HubError::Unknown(_)).then_some(Cause::OutcomeUnknown);
         RestError { cause, hub_failure: status.is_server_error().then(|| Box::new(error)), ..general }
     }
@@ -185,7 +185,7 @@ impl From<ErrorReply> for RestError {
         let is_arriving = code == ErrorCode::DeviceLocked && Cause::DeviceArriving.is_in(&error.text);
         RestError {
             cause: is_arriving.then_some(Cause::DeviceArriving),
-            ..RestError::coded(code, error.text)
+            ..RestError::coded(code, without_tags(&error.text))
         }
     }
 }
@@ -268,13 +268,13 @@ mod tests {
     }
 
     #[test]
-    fn a_low_feature_level_keeps_its_released_status_and_text() {
+    fn a_low_feature_level_is_a_bad_request() {
         let error =
-            RestError::from(LevelTooLow { what_needs: "routes need".to_owned(), needed: 3, current: 2 });
+            RestError::from(LevelTooLow { what_needs: "routes need".to_owned(), needed: 6, current: 5 });
         assert_eq!(error.status, StatusCode::BAD_REQUEST);
         assert_eq!(
             error.text,
-            "routes need feature level 3: upgrade all nodes, then run `fleetline cluster upgrade finish`"
+            "routes need feature level 6: upgrade all nodes, then run `fleetline cluster upgrade finish`"
         );
     }
 }

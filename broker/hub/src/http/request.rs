@@ -300,15 +300,6 @@ impl RestRequest {
         self.credential_check = Some(Box::new(check));
     }
 
-    /// The form of [`RestRequest::check_credential_with`] in release 0.4.0.
-    #[doc(hidden)]
-    pub fn set_credential_check(
-        &mut self,
-        check: impl Fn(&RestRequest) -> Result<(), RestError> + Send + Sync + 'static,
-    ) {
-        self.check_credential_with(move |request, _| check(request));
-    }
-
     /// Checks that the caller's access hasn't been revoked since it was authorized.
     ///
     /// It does nothing for a device's own credential, which the partition's versions and fences protect. A handler that
@@ -332,12 +323,6 @@ impl RestRequest {
             return Ok(settings);
         }
         Err(self.refuse(&LoginError::Forbidden))
-    }
-
-    /// [`RestRequest::leased_settings`] without its result, as in release 0.4.0.
-    #[doc(hidden)]
-    pub async fn confirm_settings(&self) -> Result<(), RestError> {
-        self.leased_settings().await.map(drop)
     }
 
     /// Compares the result of a repeated authentication with [`RestRequest::principal`]. No permission may differ, because a

@@ -8,7 +8,7 @@
 
 use fleetline_types::percent;
 
-/// The segments that release 0.2.0 reserves, in lower case. The length is part of the released type.
+/// The reserved segments, in lower case.
 pub const RESERVED: [&str; 16] = [
     // The HTTP front end.
     "$iothub",

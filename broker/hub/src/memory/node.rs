@@ -21,7 +21,7 @@ use tokio::sync::{broadcast, watch};
 
 use super::MemoryHub;
 use super::partition::Partition;
-use crate::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId, Tier};
+use crate::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId};
 use crate::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState, MethodAnswer};
 use crate::memory_pool::MemoryPool;
 use crate::open_calls::OpenCalls;
@@ -517,20 +517,6 @@ impl Cluster for MemoryNode {
         self.sync_settings().await
     }
 
-    fn serve_tier(&self, tier: Tier, service: Arc<dyn ServiceCallHandler>) {
-        self.serve_service(ServiceId(tier as u32), service);
-    }
-
-    async fn call_tier(
-        &self,
-        node: NodeId,
-        tier: Tier,
-        body: Bytes,
-        limit: Duration,
-    ) -> Result<Bytes, HubError> {
-        self.call_service(node, ServiceId(tier as u32), body, limit).await
-    }
-
     fn serve_service(&self, id: ServiceId, handler: Arc<dyn ServiceCallHandler>) {
         self.hub.nodes.lock().services.insert((self.node, id.0), handler);
     }
@@ -550,7 +536,7 @@ impl Cluster for MemoryNode {
             (service, nodes.stalled.contains(&node))
         };
         let service = service.ok_or_else(|| HubError::Unavailable(name.clone()))?;
-        self.hub.counts.tier_calls.fetch_add(1, Ordering::SeqCst);
+        self.hub.counts.service_calls.fetch_add(1, Ordering::SeqCst);
         self.hub.questions.travel().await;
         if is_stalled {
             tokio::time::sleep(limit).await;

@@ -21,7 +21,7 @@ use fleetline_runs::{Committed, Question, RunAnswer, RunCommit, RunQuery};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_streams::{Head, StreamCommand, StreamLimits, StreamQuery, StreamReply};
-use fleetline_types::{Feature, Gaps, GroupId, LogId, LogIndex, Offset, PartitionId, TimestampMs};
+use fleetline_types::{FEATURE_LEVEL, Gaps, GroupId, LogId, LogIndex, Offset, PartitionId, TimestampMs};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use prost::Message;
@@ -61,7 +61,10 @@ impl Partition {
             PartitionMachine::new(id, partitions, StreamLimits::default(), store.clone());
         machine.load(store.as_ref()).expect("an empty store can be read");
         let log = Log { machine, index: 0, bodies: BTreeMap::new(), lost: Vec::new() };
-        Partition { id, store, published, log: Mutex::new(log), steps: steps.clone() }
+        let partition = Partition { id, store, published, log: Mutex::new(log), steps: steps.clone() };
+        let raise = StreamCommand::RaiseLevel { to: FEATURE_LEVEL };
+        partition.stream(&raise, Bytes::new()).expect("this release has its own level");
+        partition
     }
 
     pub(super) fn devices(&self) -> DeviceQuery<'_> {
@@ -131,15 +134,6 @@ impl Partition {
     /// Changes devices; a refusal is in the reply.
     pub(super) fn change(&self, command: DeviceCommand, now_ms: u64) -> Result<DeviceReply, HubError> {
         let mut command = DeviceCommand { now_ms, ..command };
-        if !Feature::UniqueEtags.is_enabled_at(self.streams().level().map_err(broken)?) {
-            command.leave_out_level_4();
-        }
-        // Fields of level 2 are applied even at level 1, so that tests of sessions don't need to raise the level.
-        if Feature::Fleet.is_enabled_at(command.level())
-            && let Err(error) = command.fit_level(self.streams().level().map_err(broken)?)
-        {
-            return Ok(error.reply());
-        }
         if let Err(error) = command.check_for(self.id) {
             return Ok(error.reply());
         }
@@ -164,16 +158,13 @@ impl Partition {
 
     /// Appends a batch if its guard's change succeeds; a refusal is in the reply.
     pub(super) fn append_guarded(&self, append: GuardedAppend, now_ms: u64) -> Result<DeviceReply, HubError> {
-        let level = self.streams().level().map_err(broken)?;
-        let Command { head, body } = guarded_entry(GuardedAppend { now_ms, ..append }, level)?;
+        let Command { head, body } = guarded_entry(GuardedAppend { now_ms, ..append })?;
         DeviceReply::decode(self.apply(head, body)?).map_err(broken)
     }
 
     /// Commits records of a function with the changes that it makes.
     pub(super) fn commit(&self, commit: Commit, now_ms: u64) -> Result<DeviceReply, HubError> {
-        let mut commit = Commit { now_ms, ..commit };
-        let level = self.streams().level().map_err(broken)?;
-        commit.fit_level(level).map_err(|error| HubError::Invalid(error.to_string()))?;
+        let commit = Commit { now_ms, ..commit };
         commit.check().map_err(|error| HubError::Invalid(error.to_string()))?;
         let (head, body) = commit.encode_entry();
         let reply = CommitReply::decode(self.apply(head, body)?).map_err(broken)?;
@@ -184,7 +175,7 @@ impl Partition {
     }
 
     pub(super) fn commit_runs(&self, commit: &RunCommit, now_ms: u64) -> Result<Committed, HubError> {
-        let Command { head, body } = run_entry(commit, self.streams().level().map_err(broken)?, now_ms)?;
+        let Command { head, body } = run_entry(commit, now_ms)?;
         run_result(commit, &self.apply(head, body)?)
     }
 

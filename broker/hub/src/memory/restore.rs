@@ -37,17 +37,11 @@ impl PartitionBackup {
     }
 
     /// Converts the rows, except for the offsets inside documents, which need the shifts of all partitions.
-    fn renewed(&self, shifts: &mut Shifts, cluster_level: u32, now_ms: u64) -> Result<MemState, StateError> {
+    fn renewed(&self, shifts: &mut Shifts, now_ms: u64) -> Result<MemState, StateError> {
         let store = MemState::new();
         write_rows(&store, self.rows.clone())?;
         let wishes = Wishes { now_ms, last_entry: self.last_entry, ..Wishes::default() };
-        PartitionRenewal::new(self.id, wishes).restore(
-            &store,
-            shifts,
-            cluster_level,
-            self.committed,
-            now_ms,
-        )?;
+        PartitionRenewal::new(self.id, wishes).restore(&store, shifts, self.committed, now_ms)?;
         Ok(store)
     }
 }
@@ -83,10 +77,9 @@ impl MemoryHub {
     ) -> Result<Arc<MemoryHub>, HubError> {
         let hub = self.empty_successor();
         let now_ms = hub.now_ms();
-        let level = self.control.lock().settings.feature_level;
         let mut shifts = Shifts::default();
         let renewed: Result<Vec<MemState>, StateError> =
-            backup.iter().map(|part| part.renewed(&mut shifts, level, now_ms)).collect();
+            backup.iter().map(|part| part.renewed(&mut shifts, now_ms)).collect();
         let renewed = renewed.map_err(|error| HubError::Internal(error.to_string()))?;
         for (part, renewed) in backup.iter().zip(renewed) {
             hub.partition(part.id)?.restore(part, |store| {
@@ -109,7 +102,6 @@ impl MemoryHub {
         hub.advance(self.now_ms().saturating_sub(hub.now_ms()));
         hub.era.store(self.era.load(Ordering::SeqCst) + 1, Ordering::SeqCst);
         *hub.release.lock() = self.release.lock().clone();
-        hub.control.lock().settings.feature_level = self.control.lock().settings.feature_level;
         for (name, setting) in &self.control.lock().hub {
             hub.put(name, setting.value.clone());
         }

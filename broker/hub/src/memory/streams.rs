@@ -53,27 +53,25 @@ impl MemoryHub {
     }
 
     fn new_partitions(&self, catalog: &StreamCatalog, stream: &NamedStream) -> Vec<Partition> {
-        let raise = StreamCommand::RaiseLevel { to: self.release.lock().level.max(1) };
         let new = |id| {
             let partition = Partition::new(id, self.count, &self.steps);
-            partition.stream(&raise, Bytes::new()).expect("this release has the level");
             let first = first_offset(catalog, id);
             if first > Offset(0) {
                 partition
                     .stream(&StreamCommand::StartAt { first }, Bytes::new())
-                    .expect("origins need level 4");
+                    .expect("the partition is empty");
             }
             partition
         };
         stream.partition_ids().map(new).collect()
     }
 
-    /// Compacts all records of a partition, whatever its stream's policy is. It needs feature level 4.
+    /// Compacts all records of a partition, whatever its stream's policy is.
     pub fn compact(&self, partition: PartitionId) {
         self.existing(partition).compact().expect("the partition can be compacted");
     }
 
-    /// Creates a named stream with the hub's retention, as an operator does. It needs feature level 3.
+    /// Creates a named stream with the hub's retention, as an operator does.
     pub fn create_stream(&self, name: &str, partitions: u32) -> NamedStream {
         let mut catalog = self.control.lock().streams();
         let stream = catalog.add(name, partitions, StreamRetention::default()).expect("the stream is valid");

@@ -88,10 +88,3 @@ fn a_buffer_counts_until_its_last_slice_is_dropped() {
     drop(rest);
     assert_eq!(account.used(), 0);
 }
-
-#[test]
-fn the_released_budgets_affect_no_other_pool() {
-    compat::APPENDS.set(MIB);
-    assert_eq!(compat::APPENDS.cap(usize::MAX), MIB);
-    assert_eq!(MemoryPool::default().account(Purpose::OwnAppends).limit(), usize::MAX);
-}

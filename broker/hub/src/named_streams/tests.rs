@@ -5,22 +5,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_devices::{Condition, DeviceReply, GuardedAppend, PutDocument, Request};
-use fleetline_types::{Feature, Offset, partition_of_key};
+use fleetline_types::{Offset, partition_of_key};
 
 use super::*;
 use crate::memory::{MemoryHub, MemoryOptions};
 
 const DEFAULT: StreamRetention = StreamRetention { time_ms: None, bytes: None, keep_all: false };
 
-fn old_hub() -> Arc<MemoryHub> {
+fn hub() -> Arc<MemoryHub> {
     let settings = HubSettings { host_name: "Plant.example".to_owned(), ..HubSettings::default() };
     MemoryHub::new(MemoryOptions { nodes: 2, partitions: 2, settings, ..MemoryOptions::default() })
-}
-
-fn hub() -> Arc<MemoryHub> {
-    let hub = old_hub();
-    hub.raise_level(Feature::NamedStreams.level());
-    hub
 }
 
 fn batch(body: &[u8]) -> Bytes {
@@ -37,18 +31,6 @@ fn append_guarded(
     let guard = PutDocument { name: "guard".to_owned(), value: Bytes::new(), condition, delete: false };
     let request = Request::GuardedAppend(GuardedAppend { guard, now_ms: 0, batch: batch(b"copy") });
     Ok(hub.answer(partition, request)?.reply.unwrap())
-}
-
-#[tokio::test]
-async fn an_unfinished_upgrade_refuses_streams() {
-    let hub = old_hub();
-    let error = create(&*hub.node(1), "alarms", 1, DEFAULT).await.unwrap_err();
-    assert!(error.to_string().contains("fleetline cluster upgrade finish"), "{error}");
-    assert!(hub.settings().streams().is_empty());
-    assert!(matches!(
-        append_guarded(&hub, PartitionId(0), Condition::absent()),
-        Err(HubError::Unavailable(_))
-    ));
 }
 
 #[tokio::test]

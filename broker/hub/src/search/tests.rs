@@ -9,7 +9,6 @@ use crate::memory_pool::Purpose;
 #[tokio::test(start_paused = true)]
 async fn a_page_needs_memory_but_the_searches_of_the_hub_do_not() {
     let hub = MemoryHub::new(MemoryOptions::default());
-    hub.raise_level(fleetline_types::Feature::Fleet.level());
     let node = hub.node(1);
     node.memory_pool().set_limit(Purpose::Queries, 1000);
     let account = node.memory_pool().account(Purpose::Queries);

@@ -12,7 +12,7 @@
 use std::sync::atomic::Ordering;
 
 use fleetline_devices::{CommandRow, NoteDelivery, Op};
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 
 use crate::devices::connections::Link;
 use crate::devices::hub::DeviceHub;
@@ -30,7 +30,7 @@ pub(super) async fn may_deliver(
     first: &mut CommandRow,
 ) -> bool {
     let is_new = first.deliveries == 0 && first.lock_token.is_empty();
-    if is_new || !hub.supports(Feature::DeliveryCounts) {
+    if is_new {
         return true;
     }
     match hub.change(partition, note(link, first.sequence, false)).await {
@@ -52,9 +52,7 @@ pub(super) fn take_noted(link: &Link, sequence: u64) -> bool {
 
 /// Counts a delivery of a session that has ended. There is one attempt, because a second attempt could count it twice.
 pub(super) async fn count_late(hub: &dyn DeviceHub, partition: PartitionId, link: &Link, sequence: u64) {
-    if hub.supports(Feature::DeliveryCounts)
-        && let Err(error) = hub.change(partition, note(link, sequence, true)).await
-    {
+    if let Err(error) = hub.change(partition, note(link, sequence, true)).await {
         tracing::debug!(device = link.key.text(), %error, "a delivery was not counted");
     }
 }

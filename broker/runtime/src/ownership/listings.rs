@@ -1,7 +1,7 @@
 //! The record of what hub files list without owning it: entries that existed before, and single values such as tags.
 //!
 //! `fleetline apply` compares a file with it, to name what the file has dropped and what still stays in the hub. A listing alone
-//! never deletes anything. It is written from [`fleetline_types::Feature::HubFileListings`] on.
+//! never deletes anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,16 +4,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_access::audit::{Audit, AuditEvent, Kind, Outcome};
+use fleetline_access::audit::{Audit, AuditEvent, Found, Kind, Matches, Outcome, Search};
 use fleetline_hub::memory::{Fate, MemoryHub};
 use fleetline_hub::stream::HubError;
 use fleetline_types::NodeId;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use super::{PARTITION, hub};
+use super::hub;
 use crate::Service;
-use crate::audit::{AuditReplication, absent_lines};
+use crate::audit::{AuditReplication, search_copies};
 
 /// Starts node 2 with its audit log in `directory`. It runs until the set is dropped.
 fn start(hub: &Arc<MemoryHub>, directory: &Path) -> (Arc<Audit>, JoinSet<()>) {
@@ -39,7 +39,7 @@ async fn record(log: &Audit, kind: Kind, object: &str, outcome: Outcome) {
 /// The objects of the replicated lines, sorted, once `last` is among them.
 async fn copied(hub: &Arc<MemoryHub>, last: &str) -> Vec<String> {
     loop {
-        let lines = absent_lines(&*hub.node(1), Vec::new(), 0, 1000).await.unwrap();
+        let lines = absent_lines(hub, Vec::new()).await;
         assert!(lines.iter().all(|(node, _)| *node == NodeId(2)));
         let object =
             |line: &str| serde_json::from_str::<Value>(line).unwrap()["object"].as_str().unwrap().to_owned();
@@ -52,29 +52,35 @@ async fn copied(hub: &Arc<MemoryHub>, last: &str) -> Vec<String> {
     }
 }
 
+/// The copied lines of the logs that none of the nodes `present` has.
+async fn absent_lines(hub: &Arc<MemoryHub>, present: Vec<NodeId>) -> Vec<(NodeId, String)> {
+    let search = Search { limit: 1000, ..Search::default() };
+    let mut all = Matches::new(search.clone(), usize::MAX);
+    for (node, page) in search_copies(&*hub.node(1), present, &search).await.unwrap() {
+        all.add_copy(node, Found { next: None, ..page });
+    }
+    all.finish_with_origins().lines
+}
+
 fn first_file(directory: &Path) -> PathBuf {
     directory.join("hub-00000001.jsonl")
 }
 
 #[tokio::test]
-async fn earlier_lines_are_copied_when_the_level_rises_and_refusals_never() {
+async fn lines_are_copied_and_refusals_never() {
     let (hub, directory) = (hub(), tempfile::tempdir().unwrap());
     let (log, _tasks) = start(&hub, directory.path());
     record(&log, Kind::Hub, "a", Outcome::Done).await;
     record(&log, Kind::Hub, "refused", Outcome::Refused).await;
-    log.read(0, 1).await.unwrap();
-    assert!(hub.devices(PARTITION).documents("audit/", "", 1).unwrap().is_empty());
-    hub.raise_level(4);
     copied(&hub, "a").await;
     record(&log, Kind::Devices, "b", Outcome::Done).await;
     assert_eq!(copied(&hub, "b").await, ["a", "b"]);
-    assert!(absent_lines(&*hub.node(1), vec![NodeId(2)], 0, 9).await.unwrap().is_empty());
+    assert!(absent_lines(&hub, vec![NodeId(2)]).await.is_empty());
 }
 
 #[tokio::test]
 async fn failures_and_restarts_neither_lose_nor_repeat_a_line() {
     let (hub, directory) = (hub(), tempfile::tempdir().unwrap());
-    hub.raise_level(4);
     let (log, mut tasks) = start(&hub, directory.path());
     record(&log, Kind::Hub, "a", Outcome::Done).await;
     copied(&hub, "a").await;
@@ -97,7 +103,6 @@ async fn failures_and_restarts_neither_lose_nor_repeat_a_line() {
 #[tokio::test]
 async fn a_disk_that_has_lost_lines_overwrites_and_skips_nothing() {
     let (hub, directory) = (hub(), tempfile::tempdir().unwrap());
-    hub.raise_level(4);
     let (log, mut tasks) = start(&hub, directory.path());
     record(&log, Kind::Hub, "a", Outcome::Done).await;
     copied(&hub, "a").await;
@@ -114,7 +119,6 @@ async fn a_disk_that_has_lost_lines_overwrites_and_skips_nothing() {
 #[tokio::test]
 async fn the_copy_drops_the_files_that_the_node_has_dropped() {
     let (hub, directory) = (hub(), tempfile::tempdir().unwrap());
-    hub.raise_level(4);
     let (log, mut tasks) = start(&hub, directory.path());
     record(&log, Kind::Hub, "a", Outcome::Done).await;
     copied(&hub, "a").await;

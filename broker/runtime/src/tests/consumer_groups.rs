@@ -28,7 +28,6 @@ async fn names(groups: &ConsumerGroups) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn a_group_of_a_named_stream_is_reset_and_deleted_once_its_members_have_left() {
     let hub = hub();
-    hub.raise_level(4);
     let stream = hub.create_stream("alarms", 3);
     let (named, devices) = (groups_of(&hub, Source::Named(stream.clone())), groups_of(&hub, Source::Devices));
     for groups in [&named, &devices] {
@@ -78,7 +77,6 @@ async fn a_name_with_a_dollar_sign_protects_only_the_groups_of_the_hub() {
 #[tokio::test(start_paused = true)]
 async fn only_groups_that_were_unused_for_the_whole_time_expire() {
     let hub = hub();
-    hub.raise_level(4);
     let node = hub.node(1);
     let groups = groups_of(&hub, Source::Devices);
     for name in ["abandoned", "returns", "running"] {

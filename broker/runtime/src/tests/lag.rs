@@ -3,7 +3,7 @@
 use fleetline_hub::named_streams;
 use fleetline_hub::stream::Hub;
 use fleetline_types::streams::StreamRetention;
-use fleetline_types::{FEATURE_LEVEL, MemberId, Offset};
+use fleetline_types::{MemberId, Offset};
 
 use super::*;
 use crate::health::Outages;
@@ -21,7 +21,6 @@ struct World {
 impl World {
     async fn new(retention: StreamRetention) -> World {
         let hub = hub();
-        hub.raise_level(FEATURE_LEVEL);
         let stream = named_streams::create(&*hub.node(1), "orders", 2, retention).await.unwrap();
         let partition = stream.partition(1).unwrap();
         let losses = Outages::new("lost", LagWatch::describe_loss);

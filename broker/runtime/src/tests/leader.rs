@@ -76,7 +76,6 @@ async fn a_task_that_panics_is_started_again() {
 #[tokio::test(start_paused = true)]
 async fn tasks_follow_the_partitions_of_named_streams() {
     let hub = hub();
-    hub.raise_level(3);
     let (started, mut tasks) = mpsc::unbounded_channel();
     let node = hub.node(2);
     tokio::spawn(async move {

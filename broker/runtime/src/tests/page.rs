@@ -1,7 +1,7 @@
 //! Pages around the gap that a restore leaves.
 
 use fleetline_hub::stream::{Hub, HubError};
-use fleetline_types::{FEATURE_LEVEL, Offset};
+use fleetline_types::Offset;
 
 use super::*;
 use crate::page::Page;
@@ -9,7 +9,6 @@ use crate::page::Page;
 #[tokio::test(start_paused = true)]
 async fn a_gap_counts_neither_as_lag_nor_as_loss() {
     let original = hub();
-    original.raise_level(FEATURE_LEVEL);
     append(&original, "d", &["a", "b"]);
     let hub = original.restore(&[original.back_up(PARTITION)], &[]).unwrap();
     hub.start(1);

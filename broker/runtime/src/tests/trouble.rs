@@ -5,7 +5,7 @@ use std::sync::Arc;
 use fleetline_devices::{CloseSession, DeviceKey, DisconnectReason, Op, OpenSession, PutDevice};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
-use fleetline_types::{Feature, NodeId};
+use fleetline_types::NodeId;
 
 use super::{hub, settle};
 use crate::Service;
@@ -67,16 +67,11 @@ async fn refusals_are_added_up_and_a_node_without_the_service_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn disconnects_are_added_up_across_leaders_from_level_4_on() {
+async fn disconnects_are_added_up_across_leaders() {
     let hub = MemoryHub::new(MemoryOptions { nodes: 2, events_flow: true, ..Default::default() });
     let _nodes = [1, 2].map(|node| start(&hub, node));
     let node = hub.node(1);
-    hub.raise_level(Feature::DeviceActivity.level() - 1);
     create(&hub, "d");
-    connect_and_end(&hub, "d", DisconnectReason::ConnectionLost);
-    assert_eq!(of_device(&*node, "d", 0).await, Troubles::default());
-
-    hub.raise_level(Feature::DeviceActivity.level());
     connect_and_end(&hub, "d", DisconnectReason::ConnectionLost);
     hub.lead(hub.partition_of("d"), Some(2));
     hub.advance(1000);
