@@ -11,9 +11,8 @@ use fleetline_hub::stream::HubError;
 use fleetline_runtime::audit::search_copies;
 use fleetline_runtime::codec::Codec;
 use fleetline_runtime::rpc::{Method, ServiceId};
-use fleetline_types::{Feature, NodeId};
+use fleetline_types::NodeId;
 use futures::future::join_all;
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 /// How long a node may take to answer. It may have to read all of its files.
@@ -38,15 +37,6 @@ const PARAMETERS: [&str; 10] = [
 
 pub(crate) const SEARCH: Method<Search, Found> =
     Method::new(ServiceId::NODE_QUERIES, 2, Codec::json(), Codec::json());
-/// The only search that release 0.4.0 knows.
-pub(crate) const READ_NEWEST: Method<Newest, Vec<String>> =
-    Method::new(ServiceId::NODE_QUERIES, 1, Codec::json(), Codec::json());
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Newest {
-    pub(crate) since_ms: u64,
-    pub(crate) limit: usize,
-}
 
 /// Searches this node's log.
 pub(crate) async fn search_own(cluster: Arc<dyn Cluster>, search: Search) -> Result<Found, String> {
@@ -70,16 +60,16 @@ pub async fn search_audit_log(
     let nodes: Vec<NodeId> = cluster.hub().metadata().nodes.iter().map(|node| node.node).collect();
     let (mut present, asked): (Vec<NodeId>, Vec<NodeId>) =
         nodes.iter().partition(|node| skipped.contains(node));
-    let answers = join_all(asked.iter().map(|node| search_node(cluster, *node, &search))).await;
+    let answers = join_all(asked.iter().map(|node| SEARCH.call(cluster, *node, &search, NODE_TIMEOUT))).await;
     let mut matches = Matches::new(search.clone(), bytes_max);
     let mut missing = Vec::new();
     for (node, answer) in asked.into_iter().zip(answers) {
         match answer {
-            Some(page) => {
+            Ok(page) => {
                 present.push(node);
                 matches.add_page(node, page);
             }
-            None => missing.push(node.0),
+            Err(_) => missing.push(node.0),
         }
     }
     let mut response = json!({ "missing": missing });
@@ -105,22 +95,6 @@ pub async fn search_audit_log(
             format!("the parameter {unknown:.40} is ignored: use {}", PARAMETERS[..8].join(", ")).into();
     }
     Ok(response)
-}
-
-async fn search_node(cluster: &dyn Cluster, node: NodeId, search: &Search) -> Option<Found> {
-    let known = cluster.hub().metadata().release.known;
-    let is_old = known.iter().any(|(id, level)| *id == node && !Feature::PolicyOptions.is_enabled_at(*level));
-    if !is_old {
-        return SEARCH.call(cluster, node, search, NODE_TIMEOUT).await.ok();
-    }
-    // An old node's answer is of use only if it has all that the search needs. Otherwise its replicated log is searched.
-    let newest = Newest { since_ms: search.since_ms, limit: ENTRIES_MAX };
-    let lines = READ_NEWEST.call(cluster, node, &newest, NODE_TIMEOUT).await.ok()?;
-    (lines.len() < ENTRIES_MAX || !search.has_filters()).then(|| {
-        let next =
-            lines.first().filter(|_| lines.len() >= ENTRIES_MAX).and_then(|line| Position::of_line(line));
-        Found { lines, next }
-    })
 }
 
 /// The search, and the nodes whose entries aren't wanted.

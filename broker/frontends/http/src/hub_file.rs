@@ -39,7 +39,6 @@ use fleetline_runtime::Service;
 use fleetline_runtime::resources::Resources;
 use fleetline_settings::hub_file::Report;
 use fleetline_settings::hub_file::registry::CONFIGURATIONS;
-use fleetline_types::Feature;
 use http::StatusCode;
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -81,12 +80,7 @@ pub struct HubFileApi {
 
 impl HubFileApi {
     /// The service of a node. It adds streams, devices and modules to the `resources` of the other services.
-    pub fn new(cluster: Arc<dyn Cluster>, resources: Vec<Arc<dyn Resources>>) -> Arc<HubFileApi> {
-        HubFileApi::with_options(cluster, resources, HubFileOptions::default())
-    }
-
-    /// Like [`HubFileApi::new`], with other options than the defaults.
-    pub fn with_options(
+    pub fn new(
         cluster: Arc<dyn Cluster>,
         mut resources: Vec<Arc<dyn Resources>>,
         options: HubFileOptions,
@@ -117,9 +111,6 @@ impl HubFileApi {
         let mut context = self.context(&request, file.allows_short_keys).await?;
         context.allows_all = file.allows_all;
         context.principal = context.current_caller().await?;
-        if !context.devices.supports(Feature::HubFile) {
-            return respond(&Report { needs_upgrade: true, ..Report::default() }, &[]);
-        }
         let mut planned = planning::plan(&context, file).await?;
         let mut warnings = std::mem::take(&mut planned.warnings);
         let (adopted, leftovers) = (planned.tracking.adoptions.len(), planned.tracking.leftovers);

@@ -104,11 +104,6 @@ pub struct HttpLimits {
     /// How long a device's message may wait for its quorum before the outcome is called unknown.
     /// Default 60 s.
     pub commit_wait: Duration,
-    /// Identities that one query request scans. It then returns the rows found so far with a continuation, even if no more rows
-    /// follow. Default 250,000, which takes a few seconds.
-    pub query_scan_max: usize,
-    /// Bytes of a page of twins. Default 4 MiB; one row always fits.
-    pub page_bytes_max: usize,
     /// Proxies whose `X-Forwarded-For` header is trusted. Default none.
     pub proxies: Networks,
     /// Whether to send `Strict-Transport-Security` for a month (RFC 6797). Default off, because it applies to all ports of the
@@ -127,8 +122,6 @@ impl Default for HttpLimits {
             batch_body_max: 512 << 10,
             service_body_max: 1 << 20,
             commit_wait: Duration::from_secs(60),
-            query_scan_max: 250_000,
-            page_bytes_max: 4 << 20,
             proxies: Networks::default(),
             strict_transport: false,
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fleetline_access::audit::{Kind, Search};
+use fleetline_access::audit::Kind;
 use fleetline_access::http_request::token;
 use fleetline_access::route::Route;
 use fleetline_access::{Action, Resource, permissions};
@@ -16,7 +16,7 @@ use fleetline_runtime::service::Service;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::audit_log::{Newest, READ_NEWEST, SEARCH, search_audit_log, search_own};
+use crate::audit_log::{SEARCH, search_audit_log, search_own};
 
 /// Bytes of the audit lines in a response.
 const PAGE_BYTES_MAX: usize = 8 << 20;
@@ -32,10 +32,6 @@ impl NodeQueries {
         let service = Arc::new(NodeQueries { cluster });
         Router::new(ServiceId::NODE_QUERIES, Arc::downgrade(&service))
             .on(SEARCH, |service, _, search| search_own(service.cluster.clone(), search))
-            .on(READ_NEWEST, |service, _, Newest { since_ms, limit }| async move {
-                let search = Search { since_ms, limit, ..Search::default() };
-                Ok(search_own(service.cluster.clone(), search).await?.lines)
-            })
             .serve(&*service.cluster);
         service
     }

@@ -29,7 +29,7 @@ pub(crate) fn prepare(
     let level = hub.feature_level();
     if setting.name == ROUTING.name {
         routing::stamp(&mut value, &current, hub.now_ms());
-        routing::stamp_created(&mut value, &current, settings.version(setting), level);
+        routing::stamp_created(&mut value, &current, settings.version(setting));
     }
     check_feature_level(level, setting, &at_level(level, setting, &value))?;
     if setting.name == ACCESS.name {
@@ -59,9 +59,6 @@ pub(crate) fn rule_warnings(setting: &Setting, current: &Value, value: &Value) -
 pub(crate) fn at_level(level: u32, setting: &Setting, value: &Value) -> Value {
     let is_allowed = |value: Value| setting.unmet_level(&value, level).is_none();
     let mut value = value.clone();
-    if setting.name == ROUTING.name {
-        routing::remove_implied_data_rules(&mut value, level);
-    }
     if let Some(fields) = value.as_object_mut()
         && is_allowed(json!({}))
     {
@@ -101,5 +98,29 @@ fn check_no_stream_is_hidden(
     match names.find(|name| current.get(name.as_str()).is_none() && settings.streams().get(name).is_some()) {
         Some(name) => Err(format!("{name:?} is the name of a named stream: choose another name")),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_settings::definitions::group_expiry::GROUP_EXPIRY;
+    use fleetline_types::FEATURE_LEVEL;
+
+    use super::*;
+
+    #[test]
+    fn a_field_of_a_higher_level_is_refused_unless_it_has_its_default() {
+        let setting = GROUP_EXPIRY.untyped().needs_level(LevelRequirement {
+            level: FEATURE_LEVEL,
+            feature: "idle times",
+            applies_to: |value| !value["idleSeconds"].is_null(),
+        });
+        let stored = |level, seconds: u64| {
+            let value = at_level(level, &setting, &json!({ "idleSeconds": seconds }));
+            check_feature_level(level, &setting, &value).map(|()| value)
+        };
+        assert_eq!(stored(FEATURE_LEVEL - 1, 0), Ok(json!({})));
+        assert!(stored(FEATURE_LEVEL - 1, 60).unwrap_err().starts_with("idle times need feature level"));
+        assert_eq!(stored(FEATURE_LEVEL, 60), Ok(json!({ "idleSeconds": 60 })));
     }
 }

@@ -1,5 +1,4 @@
-//! The REST API that creates, lists, shows, changes and deletes named streams. It also names the policies that a higher feature
-//! level will allow to manage their streams.
+//! The REST API that creates, lists, shows, changes and deletes named streams.
 //!
 //! Not here: the rules for streams (`fleetline_hub::named_streams`), and sending or reading their records.
 
@@ -15,16 +14,15 @@ use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::named_streams::{
-    self, ChangeError, NamedStream, STREAM_PARTITIONS_DEFAULT, StreamConfigs, StreamError, StreamRetention,
+    self, ChangeError, Compaction, NamedStream, STREAM_PARTITIONS_DEFAULT, StreamConfigs, StreamError,
+    StreamRetention,
 };
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{from_object, json_text};
-use fleetline_runtime::health::{Finding, State};
 use fleetline_runtime::service::Service;
-use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::text_values;
+use fleetline_types::PartitionId;
 use fleetline_types::utc::format_time;
-use fleetline_types::{Feature, PartitionId};
 use futures::future::join_all;
 use http::{StatusCode, header};
 use serde::{Deserialize, Deserializer};
@@ -90,7 +88,7 @@ fn rest_error(error: ChangeError) -> RestError {
         ChangeError::Hub(error) => return error.into(),
         ChangeError::Stream(StreamError::NotFound(_)) => StatusCode::NOT_FOUND,
         ChangeError::Stream(StreamError::Exists(_) | StreamError::Limit(_)) => StatusCode::CONFLICT,
-        ChangeError::Stream(_) | ChangeError::NeedsUpgrade => StatusCode::BAD_REQUEST,
+        ChangeError::Stream(_) => StatusCode::BAD_REQUEST,
     };
     RestError::new(status, error.to_string())
 }
@@ -193,8 +191,7 @@ impl StreamsApi {
         let retention = fields.applied_to(StreamRetention::default());
         let is_compacted = fields.compact.unwrap_or(false);
         let mut configs = StreamConfigs::new();
-        named_streams::set_compacted(&*self.cluster, &mut configs, is_compacted)
-            .map_err(|error| rest_error(error.into()))?;
+        Compaction::set(&mut configs, is_compacted);
         match named_streams::create_configured(&*self.cluster, name, partitions, retention, &configs).await {
             Ok(stream) => {
                 named_streams::wait_until_ready(&*self.cluster, &stream, READY_TIMEOUT).await;
@@ -230,7 +227,10 @@ impl StreamsApi {
         }
         let edit = |retention: &mut StreamRetention, configs: &mut StreamConfigs| {
             *retention = edit(*retention);
-            compact.map_or(Ok(()), |compact| named_streams::set_compacted(&*self.cluster, configs, compact))
+            if let Some(compact) = compact {
+                Compaction::set(configs, compact);
+            }
+            Ok(())
         };
         let stream = named_streams::configure(&*self.cluster, name, edit).await.map_err(rest_error)?;
         Ok(json_response(StatusCode::OK, &self.describe_one(&stream)))
@@ -291,31 +291,5 @@ impl RestApi for StreamsApi {
 impl Service for StreamsApi {
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
         Some(self)
-    }
-
-    fn health_issues(&self) -> Vec<Finding> {
-        let (devices, level) = (self.cluster.devices(), Feature::KafkaExtensions.level());
-        if devices.supports(Feature::KafkaExtensions) {
-            return Vec::new();
-        }
-        let policies = devices.settings().json(&POLICIES);
-        let gains_the_action = |policy: &Value| {
-            let names_it =
-                policy["actions"].as_array().is_some_and(|all| all.contains(&json!("streams/write")));
-            names_it && policy["streams"][0].is_string()
-        };
-        let issue = |name: &String| {
-            let what = format!(
-                "from feature level {level} on, Kafka clients with the policy {name} can change and delete its streams and their records"
-            );
-            let todo =
-                "if the policy only sends, replace streams/write in its actions with events/send/action";
-            Finding {
-                subject: name.clone(),
-                ..Finding::new("policy-will-widen", State::Degraded, what, todo)
-            }
-        };
-        let policies = policies.as_object().into_iter().flatten();
-        policies.filter(|(_, policy)| gains_the_action(policy)).map(|(name, _)| issue(name)).collect()
     }
 }

@@ -4,8 +4,7 @@
 //! ```text
 //! uploads/{device}/{name}            a file
 //! blocks/{device}/{name}/{block}     a block of a file, which stays until the upload ends
-//! finished/{hash of device and name} the upload is finished, for URLs that were signed below feature level 4
-//! properties/{the same hash}         its content type and metadata, if it has any
+//! properties/{hash of its name}      its content type and metadata, if it has any
 //! pending/{…}                        the store's notes on writes in progress, and leftovers of release 0.4.0 (`spares`)
 //! store-id                           tells the stores of a cluster's nodes apart
 //! ```
@@ -53,7 +52,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_types::percent;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{GetOptions, GetResult, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
+use object_store::{GetOptions, GetResult, ObjectMeta, ObjectStore, ObjectStoreExt};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -75,14 +74,12 @@ use spares::Spares;
 pub(crate) const CONTAINER: &str = "uploads";
 /// Where blocks wait.
 const BLOCKS: &str = "blocks";
-/// Markers of finished uploads, which are kept as long as their URLs are valid.
+/// Markers that release 0.3.0 has stored. They are only removed.
 const FINISHED: &str = "finished";
 /// Content types and metadata of files.
 const PROPERTIES: &str = "properties";
 /// Data of unfinished writes.
 const PENDING: &str = "pending";
-/// Bytes of a name in a directory, on the common file systems.
-const DISK_NAME_BYTES_MAX: usize = 255;
 /// The blocks of a file that are deleted concurrently. A device waits for this, and some SDKs wait only 10 seconds.
 const BLOCK_DELETES_MAX: usize = 16;
 
@@ -213,27 +210,13 @@ impl ObjectFront {
         })
     }
 
-    /// Fails if a directory would have to split a segment of this name, which release 0.3.0 can't read. The error says why.
-    pub(super) fn check_unsplit_name(&self, blob: &str) -> Result<(), String> {
-        let path = file(blob);
-        let encoded: &str = path.as_ref();
-        let longest = encoded.split('/').map(str::len).max().unwrap_or(0);
-        if self.room.is_none() || longest <= DISK_NAME_BYTES_MAX {
-            return Ok(());
-        }
-        Err(format!(
-            "a segment of blobName is {longest} bytes when it is percent-encoded, and this hub allows {DISK_NAME_BYTES_MAX} \
-             until `fleetline cluster upgrade finish`"
-        ))
-    }
-
     fn count_writers(&self) {
         let writers = self.limits.writers_max.saturating_sub(self.writers.available_permits());
         metrics::gauge!("fleetline_upload_writers").set(writers as f64);
     }
 
     fn directory(&self) -> Option<Arc<Directory>> {
-        self.directory.get()?.upgrade().filter(|directory| directory.is_active())
+        self.directory.get()?.upgrade()
     }
 
     /// The newest content of a file, on whichever node it is.
@@ -330,25 +313,6 @@ impl ObjectFront {
             }
         }
         Ok(found)
-    }
-
-    /// Stops those of a file's URLs from writing that have no upload ID. Returns whether they could write until now.
-    pub(super) async fn close(&self, blob: &str) -> object_store::Result<bool> {
-        if self.is_finished(blob).await? {
-            return Ok(false);
-        }
-        self.store.put(&hashed(FINISHED, blob), PutPayload::default()).await?;
-        Ok(true)
-    }
-
-    /// Lets those of a file's URLs write that have no upload ID.
-    pub(super) async fn open(&self, blob: &str) -> object_store::Result<()> {
-        self.delete_if_present(&hashed(FINISHED, blob)).await
-    }
-
-    /// Whether the upload of a file is over.
-    async fn is_finished(&self, blob: &str) -> object_store::Result<bool> {
-        Ok(if_present(self.store.head(&hashed(FINISHED, blob)).await)?.is_some())
     }
 
     /// Removes expired blocks and files. Call it periodically. Several nodes can sweep a shared store.

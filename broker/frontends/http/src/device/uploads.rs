@@ -14,7 +14,7 @@ use fleetline_iothub::bag::{SystemProperty, format_time};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::from_object;
 use fleetline_iothub::time::format_offset_time;
-use fleetline_types::{Feature, percent};
+use fleetline_types::percent;
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
@@ -31,9 +31,8 @@ const UPLOAD_MS: u64 = 60 * 60 * 1000;
 /// Bytes of a file's name, including the device ID. In Base64, it must fit the registry's limit for a correlation ID.
 const BLOB_BYTES_MAX: usize = 700;
 
-/// Starts the ID of an upload that is tracked by its ID. Below the level of `Feature::UploadDocuments`, uploads are tracked
-/// by the file's name.
-const TRACKED_BY_ID: char = 'u';
+/// Starts the ID of an upload. Uploads that release 0.3.0 has started have no such ID, and can only be finished.
+const UPLOAD_ID_PREFIX: char = 'u';
 
 /// Bytes of a body of these requests.
 const BODY_MAX: usize = 16 << 10;
@@ -66,18 +65,11 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
     let body = call.read_json(BODY_MAX).await?;
     let body: BeginBody = from_object(&body).map_err(|error| errors::malformed("request", &error))?;
     let blob = blob_name(key, &body.blob_name)?;
-    let level = call.hub().feature_level();
-    if !Feature::LongUploadNames.is_enabled_at(level) {
-        objects(call)?.check_unsplit_name(&blob).map_err(RestError::invalid)?;
-    }
-    let prefix =
-        if Feature::UploadDocuments.is_enabled_at(level) { TRACKED_BY_ID.to_string() } else { String::new() };
-    let correlation_id = format!("{prefix}{}.{}", call.guid(), URL_SAFE_NO_PAD.encode(&blob));
-    let upload_id = upload_id_of(&correlation_id);
+    let upload_id = format!("{UPLOAD_ID_PREFIX}{}", call.guid());
+    let correlation_id = format!("{upload_id}.{}", URL_SAFE_NO_PAD.encode(&blob));
     let expires_ms = call.hub().now_ms() + UPLOAD_MS;
-    let auth_version = Feature::SignedUrlVersions.is_enabled_at(level).then_some(verified.auth_version);
     let expiry_secs = call.now_secs() + UPLOAD_MS / 1000;
-    let token = signed_url::token(&call.settings, &blob, expiry_secs, auth_version, upload_id)?;
+    let token = signed_url::token(&call.settings, &blob, expiry_secs, verified.auth_version, &upload_id)?;
     let begin = |auth_version| {
         let correlation_id = correlation_id.clone();
         let blob = blob.clone();
@@ -88,10 +80,7 @@ pub(super) async fn begin(call: &mut Call) -> Answer {
     if let Some(id) = replaced.as_ref().and_then(|upload| upload_id_of(&upload.correlation_id)) {
         open_uploads::close(&**call.hub(), &blob, id).await?;
     }
-    match upload_id {
-        Some(id) => open_uploads::open(&**call.hub(), &blob, id, expires_ms).await?,
-        None => objects(call)?.open(&blob).await.map_err(|error| RestError::internal(error.to_string()))?,
-    }
+    open_uploads::open(&**call.hub(), &blob, &upload_id, expires_ms).await?;
     reply::json(&json!({
         "correlationId": correlation_id,
         "hostName": call.host(),
@@ -148,16 +137,9 @@ pub(super) async fn finish(call: &mut Call) -> Answer {
         event(call, key, &blob).await?;
     }
     // Close the upload first, so that the notification describes the final file.
-    let closed_by_name = match (upload_id_of(&id), &call.context.objects) {
-        (Some(upload_id), _) => {
-            open_uploads::close(&**call.hub(), &blob, upload_id).await?;
-            false
-        }
-        (None, Some(objects)) => {
-            objects.close(&blob).await.map_err(|error| RestError::internal(error.to_string()))?
-        }
-        (None, None) => false,
-    };
+    if let Some(upload_id) = upload_id_of(&id) {
+        open_uploads::close(&**call.hub(), &blob, upload_id).await?;
+    }
     let event = if body.is_success { event(call, key, &blob).await? } else { EventRow::default() };
     let finish = |auth_version| {
         let key = key.clone();
@@ -165,31 +147,19 @@ pub(super) async fn finish(call: &mut Call) -> Answer {
         let event = event.clone();
         Op::FinishUpload(FinishUpload { key, auth_version, correlation_id, event })
     };
-    let changed = change(call, key, verified, finish).await;
-    if let Some(objects) = &call.context.objects {
-        match &changed {
-            // Blocks belong to the file, as in Blob Storage, so another upload of it may still need them.
-            Ok(_) => {
-                let is_in_use = open_uploads::is_any_open(&**call.hub(), &blob).await.unwrap_or(true);
-                if !is_in_use {
-                    objects.forget_blocks_in_cluster(&blob).await;
-                }
-            }
-            // This upload doesn't exist, but another upload of the same file may. After an unknown outcome the file stays
-            // closed, because the device retries.
-            Err(error) if closed_by_name && error.code().http_status() < 500 => {
-                objects.open(&blob).await.map_err(|error| RestError::internal(error.to_string()))?;
-            }
-            Err(_) => {}
-        }
+    change(call, key, verified, finish).await?;
+    // Blocks belong to the file, as in Blob Storage, so another upload of it may still need them.
+    if let Some(objects) = &call.context.objects
+        && !open_uploads::is_any_open(&**call.hub(), &blob).await.unwrap_or(true)
+    {
+        objects.forget_blocks_in_cluster(&blob).await;
     }
-    changed?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
 
-/// The upload's ID in a correlation ID, if the upload is tracked by its ID.
+/// The upload's ID in a correlation ID.
 fn upload_id_of(correlation_id: &str) -> Option<&str> {
-    correlation_id.split('.').next().filter(|id| id.starts_with(TRACKED_BY_ID))
+    correlation_id.split('.').next().filter(|id| id.starts_with(UPLOAD_ID_PREFIX))
 }
 
 /// The file's name in a correlation id.

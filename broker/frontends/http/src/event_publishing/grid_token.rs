@@ -107,7 +107,7 @@ mod tests {
             verify(&settings, now_secs, &format!("{signed}&s={}", STANDARD.encode(signature)), "alarms")
         };
         let own = "https%3a%2f%2fhub%3a8443%2fstreams%2fAlarms%2fapi%2fevents%3fapiVersion%3d2018-01-01";
-        let service = Principal::of_policy(&settings, "service", &settings.policies["service"]);
+        let service = Principal::of_policy("service", &settings.policies["service"]);
         assert_eq!(check(own, "key", 3600), Ok(service));
         assert_eq!(check(own, "key", 3601 + SAS_CLOCK_SKEW_SECS), Err(LoginError::Expired));
         assert_eq!(check(own, "wrong", 0), Err(LoginError::Policy));

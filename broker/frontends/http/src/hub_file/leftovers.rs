@@ -18,7 +18,6 @@ use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
 use fleetline_settings::hub_file;
 use fleetline_settings::hub_file::registry::MODULES;
-use fleetline_types::Feature;
 use futures::future::join_all;
 use serde_json::Value;
 
@@ -110,24 +109,11 @@ impl Subject {
 
 impl Tracker<'_> {
     pub(super) async fn run(mut self, context: &Context, claims: &Claims) -> Result<(), RestError> {
-        let level = Feature::HubFileListings.level();
-        let has_listings = context.devices.supports(Feature::HubFileListings);
-        if !has_listings && self.mode.prunes {
-            self.tracking.warnings.push(format!(
-                "entries and values that apply didn't create stay, and the hub can name them only from feature level {level} on"
-            ));
-        }
-        if !has_listings && !self.mode.adopts {
-            return Ok(());
-        }
         let mut all = listings::all(&*context.devices).await?;
         for section in hub_file::sections() {
             let name = section.documented_name();
             let listers = all.remove(name).unwrap_or_default();
             self.track_section(context, section, listers, claims.get(name)).await?;
-        }
-        if !has_listings {
-            self.tracking.listings.clear();
         }
         Ok(())
     }

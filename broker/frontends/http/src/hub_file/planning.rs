@@ -17,7 +17,7 @@ use fleetline_settings::hub_file::apps::FUNCTION_APPS;
 use fleetline_settings::hub_file::messaging::STREAMS;
 use fleetline_settings::hub_file::registry::CONFIGURATIONS;
 use fleetline_settings::hub_file::{self, Change, ChangeAction, EntryName, FileProblem, Report, SourceForm};
-use fleetline_settings::{Problem, SETTINGS, Setting};
+use fleetline_settings::{Problem, SETTINGS, Setting, migration};
 use futures::future::join_all;
 use ring::digest::{SHA256, digest};
 use serde_json::value::RawValue;
@@ -97,7 +97,8 @@ pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestE
     };
     let mut named = BTreeMap::new();
     for (name, text) in file.sections {
-        let keys = planned.add_section(context, &name, text.get())?;
+        let migrated = planned.migrate_section(context, &name, text.get());
+        let keys = planned.add_section(context, &name, migrated.as_deref().unwrap_or(text.get()))?;
         named.insert(name, keys);
     }
     let mut unnamed = Claims::new();
@@ -152,6 +153,20 @@ impl Planned {
         self.report
             .problems
             .extend(problems.into_iter().map(|problem| FileProblem::new(section, name, problem)));
+    }
+
+    /// The text of a section as it is written today, if the file has an earlier form of it.
+    fn migrate_section(&mut self, context: &Context, name: &str, text: &str) -> Option<String> {
+        if !migration::has_steps(name) {
+            return None;
+        }
+        // `add_section` reports a section that can't be parsed.
+        let mut value: Value = serde_json::from_str(text).ok()?;
+        let edits =
+            migration::read_section(name, &mut value, &|name| context.cluster.setting(name).value.to_vec());
+        let migrated = (!edits.is_empty()).then(|| value.to_string());
+        self.report.outdated.extend(edits);
+        migrated
     }
 
     /// Takes a section of the file, and returns the keys of its entries.

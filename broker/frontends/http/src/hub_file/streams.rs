@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use fleetline_access::Action;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::named_streams::{
-    self, ChangeError, NamedStream, STREAM_PARTITIONS_DEFAULT, StreamCatalog, StreamConfigs, StreamError,
-    StreamRetention,
+    self, ChangeError, Compaction, NamedStream, STREAM_PARTITIONS_DEFAULT, StreamCatalog, StreamConfigs,
+    StreamError, StreamRetention,
 };
 use fleetline_runtime::resources::{
     Entry, Listing, Plan, Problem, ResourceError, ResourceKind, ResourceResult, Resources, Stored,
@@ -53,14 +53,11 @@ fn is_compacted(entry: Entry<'_>) -> bool {
     *entry.given_or_kept("compact") == true
 }
 
-impl Streams {
-    /// The configs of a new stream.
-    fn configs(&self, entry: Entry<'_>) -> ResourceResult<StreamConfigs> {
-        let mut configs = StreamConfigs::new();
-        named_streams::set_compacted(&*self.0, &mut configs, is_compacted(entry))
-            .map_err(|error| ResourceError::invalid("compact", error))?;
-        Ok(configs)
-    }
+/// The configs of a new stream.
+fn configs(entry: Entry<'_>) -> StreamConfigs {
+    let mut configs = StreamConfigs::new();
+    Compaction::set(&mut configs, is_compacted(entry));
+    configs
 }
 
 fn failed(error: ChangeError) -> ResourceError {
@@ -112,7 +109,6 @@ impl Resources for Streams {
             return Err(ResourceError::invalid("partitions", text));
         }
         retention(entry).check().map_err(|error| failed(error.into()))?;
-        self.configs(entry)?;
         Ok(describe(count, retention(entry), is_compacted(entry)))
     }
 
@@ -134,11 +130,12 @@ impl Resources for Streams {
         if current.is_some() {
             let edit = |retention: &mut StreamRetention, configs: &mut StreamConfigs| {
                 *retention = wanted;
-                named_streams::set_compacted(&*self.0, configs, is_compacted)
+                Compaction::set(configs, is_compacted);
+                Ok(())
             };
             return named_streams::configure(&*self.0, name, edit).await.map(drop).map_err(failed);
         }
-        let (count, configs) = (partitions(&value["partitions"]), self.configs(entry)?);
+        let (count, configs) = (partitions(&value["partitions"]), configs(entry));
         let created = named_streams::create_configured(&*self.0, name, count, wanted, &configs).await;
         named_streams::wait_until_ready(&*self.0, &created.map_err(failed)?, READY_TIMEOUT).await;
         Ok(())

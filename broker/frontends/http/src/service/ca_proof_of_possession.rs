@@ -49,7 +49,7 @@ async fn change(call: &Call, name: &str, authority: DeviceAuthority) -> Result<(
     let (settings, value) = (&call.settings, json!(authorities));
     let change = AccessChange::of(settings, &AUTHORITIES, &value, false);
     call.audited_details().set(|| change.audit_details(settings, &AUTHORITIES, &value));
-    store(call, &AUTHORITIES, &value, settings.authorities_version).await
+    store(call, &AUTHORITIES, &value, settings.version(&AUTHORITIES)).await
 }
 
 /// POST `/hub/authorities/{name}/code`.

@@ -9,7 +9,7 @@ use fleetline_devices::{
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::devices::identities::{auth_row, is_omitted};
 use fleetline_hub::http::rest::RestError;
-use fleetline_hub::provisioning::{HANDOVER_ANNOUNCEMENT, HANDOVER_PROBE, supports_handovers};
+use fleetline_hub::provisioning::{HANDOVER_ANNOUNCEMENT, HANDOVER_PROBE};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{Device, DeviceStatus, Module, format_etag, from_object, parse_etag};
 use fleetline_types::cause::Cause;
@@ -34,7 +34,7 @@ pub(super) async fn list(call: &Call) -> Answer {
     // An invalid or excessive value means the default.
     let top = call.query.number::<usize>("top").unwrap_or_default();
     let top = top.filter(|top| (1..=LIST_MAX).contains(top)).unwrap_or(LIST_MAX);
-    let mut walk = Walk::from_start();
+    let mut walk = Walk::default();
     let mut devices: Vec<Device> = Vec::new();
     while devices.len() < top
         && let Some(views) = walk.next(call).await?
@@ -74,7 +74,7 @@ pub(super) async fn modules_of(call: &Call, device: &str) -> Result<Vec<Module>,
 /// Reads a device or module.
 pub(super) async fn get(call: &Call) -> Answer {
     let key = call.identity();
-    if key.device == HANDOVER_PROBE && supports_handovers(&**call.hub()).await? {
+    if key.device == HANDOVER_PROBE {
         return Err(RestError::coded(ErrorCode::DeviceNotFound, HANDOVER_ANNOUNCEMENT)
             .with_cause(Cause::HandoversSupported));
     }

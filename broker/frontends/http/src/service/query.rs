@@ -2,8 +2,6 @@
 //!
 //! A continuation token names the first row of the next page and its query, so any node can continue.
 
-mod before_upgrade;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_access::Action;
@@ -14,7 +12,6 @@ use fleetline_hub::twin_secrets;
 use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_twins::query::{Statement, Table};
-use fleetline_types::Feature;
 use http::StatusCode;
 use ring::digest;
 use serde::{Deserialize, Serialize};
@@ -54,34 +51,27 @@ pub(super) async fn run(call: &mut Call) -> Answer {
     let hash = hash(&body.query);
     let options = options(call, &hash)?;
     let started = Instant::now();
+    let statement = Statement::parse(&body.query).map_err(|error| RestError::invalid(error.to_string()))?;
     let viewer = Viewer::of(&call.principal);
-    let reads_secret =
-        |statement: Statement| statement.paths().iter().any(|path| twin_secrets::is_secret_path(&path.0));
-    if !viewer.sees_secrets() && Statement::parse(&body.query).is_ok_and(reads_secret) {
+    if !viewer.sees_secrets() && statement.paths().iter().any(|path| twin_secrets::is_secret_path(&path.0)) {
         let text =
             "a query of registry credentials or firmware URLs needs the action devices/read or twins/write";
         return Err(RestError::coded(ErrorCode::IotHubUnauthorized, text));
     }
-    let (mut page, item_type) = if !call.hub().supports(Feature::Fleet) {
-        (before_upgrade::page(call, &body.query, &options).await?, "Twin")
-    } else {
-        let statement =
-            Statement::parse(&body.query).map_err(|error| RestError::invalid(error.to_string()))?;
-        if statement.table() == Table::Jobs && !call.principal.may_for_own_devices(Action::ReadJobs) {
-            return Err(RestError::coded(
-                ErrorCode::IotHubUnauthorized,
-                "a query of jobs needs the action jobs/read",
-            ));
-        }
-        (search::page(call.hub().as_ref(), &statement, &options).await?, item_type(&statement))
-    };
+    if statement.table() == Table::Jobs && !call.principal.may_for_own_devices(Action::ReadJobs) {
+        return Err(RestError::coded(
+            ErrorCode::IotHubUnauthorized,
+            "a query of jobs needs the action jobs/read",
+        ));
+    }
+    let mut page = search::page(call.hub().as_ref(), &statement, &options).await?;
     page.rows.iter_mut().for_each(|row| viewer.redact_json_text(row));
     let plan = if page.plans.contains("scan") { "scan" } else { "index" };
     metrics::histogram!("fleetline_query_seconds", "plan" => plan).record(started.elapsed());
 
     let text = call.hub().memory_pool().account(Purpose::Queries).charge_buffer(json_array(&page));
     let mut response = reply::text(StatusCode::OK, reply::JSON, text);
-    reply::put(&mut response, "x-ms-item-type", item_type);
+    reply::put(&mut response, "x-ms-item-type", item_type(&statement));
     if let Some(next) = &page.next {
         reply::put(&mut response, CONTINUATION, &token(next, hash)?);
     }

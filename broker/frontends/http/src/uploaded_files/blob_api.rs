@@ -34,7 +34,7 @@ use tokio::time::Instant;
 use super::conditions::Conditions;
 use super::directory::{Directory, Located, READ_ATTEMPTS};
 use super::errors::{self, StorageError};
-use super::permit::{DEVICE_REVOKED, Permit, is_device_current};
+use super::permit::{DEVICE_REVOKED, Permit, finished, is_device_current};
 use super::properties::Properties;
 use super::quotas::{Part, Writing, device_of};
 use super::write::Writer;
@@ -176,7 +176,7 @@ async fn perform(call: &mut Call) -> Stored {
         objects,
         gateway: call.gateway().clone(),
         blob,
-        upload_id: signed_url::upload_id(&call.query).map(str::to_owned),
+        upload_id: signed_url::upload_id(&call.query).ok_or_else(finished)?.to_owned(),
         auth_version: signed_url::auth_version(&call.query),
         turn: OnceLock::new(),
     };

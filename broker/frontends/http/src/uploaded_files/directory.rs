@@ -1,7 +1,7 @@
 //! Makes the separate stores of a cluster's nodes act as one store.
 //!
 //! A file or block stays on the node that receives it, which then records its location in a replicated document. Readers
-//! follow the document. A file has no document if it was stored by a hub of one node, before feature level 4, or before a
+//! follow the document. A file has no document if it was stored by a hub of one node, by release 0.3.0, or before a
 //! restore, or if its partition has too many newer documents (`service`). Readers then ask all nodes, and take the copy
 //! that was modified last.
 //!
@@ -27,7 +27,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_runtime::Table;
 use fleetline_runtime::documents::{Entry, Versioned};
 use fleetline_runtime::rpc::{Router, ServiceId};
-use fleetline_types::{Feature, NodeId, PartitionId};
+use fleetline_types::{NodeId, PartitionId};
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use object_store::path::Path;
@@ -113,11 +113,6 @@ impl Directory {
             .on(PROGRESS, |this, _, key: String| async move { Ok(this.objects.joins.progress(&key)) })
             .serve(&*directory.cluster);
         directory
-    }
-
-    /// Whether all nodes keep the directory current. Until then, each node serves only its own files.
-    pub(super) fn is_active(&self) -> bool {
-        self.devices.supports(Feature::UploadDocuments)
     }
 
     /// This node.
@@ -485,7 +480,7 @@ impl Directory {
 
     /// Whether this node has files in a store that other nodes don't share. `None` if no other node answers.
     pub(super) async fn has_only_copies(&self) -> Result<Option<bool>, StorageError> {
-        if !self.is_active() || self.others().is_empty() {
+        if self.others().is_empty() {
             return Ok(Some(false));
         }
         let mut files = self.objects.store.list(Some(&Path::from(CONTAINER)));

@@ -1,7 +1,6 @@
 //! The replicated documents about uploads, and what happens to each kind after a restore or a recovery.
 //!
-//! All documents about a file are in the partition of its device. They are written from the level of
-//! `Feature::UploadDocuments` on.
+//! All documents about a file are in the partition of its device.
 
 #[cfg(test)]
 mod samples;

@@ -32,7 +32,7 @@ use super::quotas::{Part, Writing};
 use super::write::Writer;
 use super::{Found, ObjectFront, block, digest, file};
 
-/// Returns the progress of the called node's join with this key. Nodes of release 0.4.0 refuse the call.
+/// Returns the progress of the called node's join with this key.
 pub(super) const PROGRESS: Method<String, Progress> =
     Method::new(ServiceId::UPLOADS, 7, Codec::TEXT, Codec::json());
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -139,8 +139,6 @@ pub(super) async fn join(
         let mut writer = Writer::new(&permit, file(blob), writing);
         writer.expect(blocks.iter().map(|block| block.size).sum()).await?;
         permit.take_turn().await?;
-        // A write without an upload ID has no turn, so only the file itself shows a later write.
-        let file_before = if permit.upload_id.is_none() { Some(objects.find(blob).await?) } else { None };
         let is_local = |block: &&Block| block.elsewhere.is_none();
         let used: HashSet<Path> = blocks.iter().filter(is_local).map(|own| block(blob, &own.id)).collect();
         let chunks = stream::iter(blocks).then(|block| read(objects, blob, block)).try_flatten().boxed();
@@ -149,11 +147,6 @@ pub(super) async fn join(
         unchanged.retain(|location, found| local.get(location) == Some(found));
         if !used.iter().all(|location| unchanged.contains_key(location)) {
             return Err(StorageError::unavailable("a block has changed while the blocks were joined"));
-        }
-        if let Some(before) = file_before
-            && objects.find(blob).await? != before
-        {
-            return Err(StorageError::unavailable("the file has changed while the blocks were joined"));
         }
         let found = writer.store_file(&properties).await?;
         // The blocks of the list stay, because the next list may name them again. The quotas count the file instead.

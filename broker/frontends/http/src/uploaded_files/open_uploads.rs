@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
-use fleetline_types::Feature;
 
 use super::digest;
 use super::documents::{OPEN_UPLOADS, partition_of};
@@ -55,18 +54,12 @@ pub(super) async fn turn(devices: &dyn DeviceHub, blob: &str, id: &str) -> Resul
 
 /// Whether any upload of a file is in progress.
 pub(crate) async fn is_any_open(devices: &dyn DeviceHub, blob: &str) -> Result<bool, AskError> {
-    if !devices.supports(Feature::UploadDocuments) {
-        return Ok(false);
-    }
     let uploads = read(devices, blob).await?;
     Ok(uploads.values().any(|expires_ms| *expires_ms > devices.now_ms()))
 }
 
 /// Whether any upload of a file may write. That includes expired uploads, because a request can outlast its URL.
 pub(super) async fn can_any_write(devices: &dyn DeviceHub, blob: &str) -> Result<bool, AskError> {
-    if !devices.supports(Feature::UploadDocuments) {
-        return Ok(false);
-    }
     Ok(!read(devices, blob).await?.is_empty())
 }
 

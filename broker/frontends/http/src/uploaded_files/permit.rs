@@ -22,8 +22,7 @@ pub(super) struct Permit {
     pub(super) objects: Arc<ObjectFront>,
     pub(super) gateway: Arc<DeviceGateway>,
     pub(super) blob: String,
-    /// `None` for a URL that was signed below feature level 4.
-    pub(super) upload_id: Option<String>,
+    pub(super) upload_id: String,
     /// The version of the device's credentials in the URL.
     pub(super) auth_version: Option<u64>,
     /// The turn that this write of the whole file has taken (`open_uploads`).
@@ -51,8 +50,9 @@ impl Permit {
     /// Makes this the latest write of the whole file, unless it has taken its turn already. Earlier writes that are still
     /// running then fail.
     pub(super) async fn take_turn(&self) -> Result<(), StorageError> {
-        if let (Some(id), None) = (&self.upload_id, self.turn.get()) {
-            let turn = open_uploads::close_earlier(&*self.gateway.hub, &self.blob, id, 1).await?;
+        if self.turn.get().is_none() {
+            let turn =
+                open_uploads::close_earlier(&*self.gateway.hub, &self.blob, &self.upload_id, 1).await?;
             let turn = turn.ok_or_else(finished)?;
             self.turn.get_or_init(|| turn);
         }
@@ -61,8 +61,7 @@ impl Permit {
 
     /// Fails if a long write is known to be in vain. It continues if the hub can't say.
     pub(super) async fn check_progress(&self) -> Result<(), StorageError> {
-        let Some(id) = &self.upload_id else { return Ok(()) };
-        let latest = open_uploads::turn(&*self.gateway.hub, &self.blob, id).await;
+        let latest = open_uploads::turn(&*self.gateway.hub, &self.blob, &self.upload_id).await;
         latest.map_or(Ok(()), |latest| self.check_turn(latest))
     }
 
@@ -73,8 +72,9 @@ impl Permit {
             tracing::info!(file = ?self.blob, "a write is refused: {DEVICE_REVOKED}");
             return Err(StorageError::forbidden(DEVICE_REVOKED));
         }
-        let Some(id) = &self.upload_id else { return self.check().await };
-        self.check_turn(open_uploads::close_earlier(&*self.gateway.hub, &self.blob, id, 0).await?)
+        self.check_turn(
+            open_uploads::close_earlier(&*self.gateway.hub, &self.blob, &self.upload_id, 0).await?,
+        )
     }
 
     fn check_turn(&self, latest: Option<u64>) -> Result<(), StorageError> {
@@ -86,10 +86,7 @@ impl Permit {
     }
 
     async fn is_open(&self) -> Result<bool, StorageError> {
-        Ok(match &self.upload_id {
-            Some(id) => open_uploads::turn(&*self.gateway.hub, &self.blob, id).await?.is_some(),
-            None => !self.objects.is_finished(&self.blob).await?,
-        })
+        Ok(open_uploads::turn(&*self.gateway.hub, &self.blob, &self.upload_id).await?.is_some())
     }
 }
 
@@ -107,11 +104,10 @@ pub(super) async fn is_device_current(
         Err(error) if error.code() == ErrorCode::DeviceNotFound => None,
         Err(error) => return Err(StorageError::unavailable(error.text)),
     };
-    let is_signed_for = |version| auth_version.is_none_or(|signed| signed == version);
-    Ok(device.is_some_and(|device| !device.spec.disabled && is_signed_for(device.auth_version)))
+    Ok(device.is_some_and(|device| !device.spec.disabled && auth_version == Some(device.auth_version)))
 }
 
-fn finished() -> StorageError {
+pub(super) fn finished() -> StorageError {
     StorageError::forbidden(
         "the upload is finished, or a later upload has written the file: start a new upload",
     )

@@ -14,7 +14,7 @@ use fleetline_runtime::health::{Finding, State, issue};
 use fleetline_runtime::leader::leader_of;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::{Service, Table};
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ObjectFront;
@@ -91,9 +91,6 @@ impl UploadService {
         let devices = self.cluster.devices();
         loop {
             sleep(SWEEP_INTERVAL).await;
-            if !devices.supports(Feature::UploadDocuments) {
-                continue;
-            }
             for number in 0..devices.partitions() {
                 if let Err(error) = sweep(PartitionId(number)).await {
                     tracing::debug!(partition = number, ?error, "uploads are left for the next sweep");

@@ -19,13 +19,13 @@ use ring::hmac;
 /// Sets these keys apart from the ones that sign tokens.
 const LABEL: &[u8] = b"fleetline address of an uploaded file";
 
-/// The query of a file's URL, with its question mark. `upload` is used only together with `auth_version`.
+/// The query of a file's URL, with its question mark.
 pub(crate) fn token(
     settings: &HubSettings,
     blob: &str,
     expiry_secs: u64,
-    auth_version: Option<u64>,
-    upload: Option<&str>,
+    auth_version: u64,
+    upload: &str,
 ) -> Result<String, RestError> {
     let missing = || {
         let text = "upload URLs can't be signed, because no policy has registryWrite and serviceConnect without restrictions";
@@ -34,13 +34,9 @@ pub(crate) fn token(
     let key = keys(settings).next().ok_or_else(missing)?;
     let expiry = expiry_text(expiry_secs);
     // The storage SDKs pass on only the parameters that they know, so the version and the ID are stored in `si`.
-    let scope = auth_version.map(|version| match upload {
-        Some(upload) => format!("{version}.{upload}"),
-        None => version.to_string(),
-    });
-    let signature = STANDARD.encode(hmac::sign(&key, signed(blob, &expiry, scope.as_deref()).as_bytes()));
-    let scope = scope.map(|scope| format!("&si={scope}")).unwrap_or_default();
-    let mut query = format!("?sv=2021-12-02&sr=b&sp=rcw{scope}&se=");
+    let scope = format!("{auth_version}.{upload}");
+    let signature = STANDARD.encode(hmac::sign(&key, signed(blob, &expiry, &scope).as_bytes()));
+    let mut query = format!("?sv=2021-12-02&sr=b&sp=rcw&si={scope}&se=");
     percent::encode_into(&mut query, &expiry);
     query.push_str("&sig=");
     percent::encode_into(&mut query, &signature);
@@ -55,7 +51,7 @@ pub(super) fn check(settings: &HubSettings, blob: &str, query: &Query, now_ms: u
     let Ok(signature) = STANDARD.decode(signature) else {
         return false;
     };
-    let text = signed(blob, expiry, query.get("si").filter(|scope| !scope.is_empty()));
+    let text = signed(blob, expiry, query.get("si").unwrap_or_default());
     let is_signed = keys(settings).any(|key| hmac::verify(&key, text.as_bytes(), &signature).is_ok());
     is_signed && parse_time(expiry).is_ok_and(|expires_ms| expires_ms > now_ms)
 }
@@ -89,12 +85,8 @@ pub(super) fn upload_id(query: &Query) -> Option<&str> {
     Some(query.get("si")?.split_once('.')?.1)
 }
 
-/// A file's name cannot start with a slash, so a text with a scope never equals a text without one.
-fn signed(blob: &str, expiry: &str, scope: Option<&str>) -> String {
-    match scope {
-        Some(scope) => format!("/{scope}\n{blob}\n{expiry}"),
-        None => format!("{blob}\n{expiry}"),
-    }
+fn signed(blob: &str, expiry: &str, scope: &str) -> String {
+    format!("/{scope}\n{blob}\n{expiry}")
 }
 
 /// To the second, as storage SDKs parse it.
@@ -116,7 +108,7 @@ mod tests {
     #[test]
     fn addresses() {
         let hub = settings("AAECAwQFBgcICQoLDA0ODw==");
-        let token = token(&hub, "d/a b", 1_795_500_938, None, None).unwrap();
+        let token = token(&hub, "d/a b", 1_795_500_938, 7, "u1").unwrap();
         assert!(token.starts_with("?sv=") && token.contains("se=2026-11-24T06%3A15%3A38Z"), "{token}");
         let query = Query::parse(&token[1..]);
         let before = 1_795_500_937_999;
@@ -127,21 +119,22 @@ mod tests {
         let later = Query::parse(&token[1..].replace("2026", "2036"));
         assert!(!check(&hub, "d/a b", &later, before));
         assert!(!check(&hub, "d/a b", &Query::parse("se=x"), before));
-        assert!(super::token(&HubSettings::default(), "d/a", 1, None, None).is_err());
+        assert!(super::token(&HubSettings::default(), "d/a", 1, 7, "u1").is_err());
     }
 
     #[test]
     fn the_credential_version_cannot_be_changed_or_removed() {
         let hub = settings("AAECAwQFBgcICQoLDA0ODw==");
-        let token = token(&hub, "d/f", 1_795_500_938, Some(7), None).unwrap();
-        let is_valid = |version| check(&hub, "d/f", &Query::parse(&token[1..].replace("&si=7", version)), 0);
-        assert_eq!(["&si=7", "&si=8", "&si=x", ""].map(is_valid), [true, false, false, false]);
+        let token = token(&hub, "d/f", 1_795_500_938, 7, "u1").unwrap();
+        let is_valid =
+            |version| check(&hub, "d/f", &Query::parse(&token[1..].replace("&si=7.u1", version)), 0);
+        assert_eq!(["&si=7.u1", "&si=8.u1", "&si=x.u1", ""].map(is_valid), [true, false, false, false]);
     }
 
     #[test]
     fn the_upload_id_cannot_be_changed_or_removed() {
         let hub = settings("AAECAwQFBgcICQoLDA0ODw==");
-        let token = token(&hub, "d/f", 1_795_500_938, Some(7), Some("u1")).unwrap();
+        let token = token(&hub, "d/f", 1_795_500_938, 7, "u1").unwrap();
         let query = Query::parse(&token[1..]);
         assert_eq!((auth_version(&query), upload_id(&query)), (Some(7), Some("u1")));
         let is_valid = |scope| check(&hub, "d/f", &Query::parse(&token[1..].replace("&si=7.u1", scope)), 0);

@@ -5,7 +5,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
 
 use crate::integration::client::Reply;
-use crate::integration::hub_file::old_world;
+use crate::integration::hub_file;
 use crate::integration::world::{POLICY_KEY, World};
 
 async fn put(world: &World, target: &str, value: &Value) -> Reply {
@@ -18,8 +18,7 @@ async fn get(world: &World, name: &str) -> Value {
 
 /// A hub whose policy `app` has `entries` in the list `field`, and its policies with that list emptied.
 async fn hub_with(field: &str, entries: Value) -> (World, Value) {
-    let world = old_world();
-    world.hub.raise_level(5);
+    let world = hub_file::world();
     let mut policies = get(&world, "policies").await;
     policies["app"] = json!({ "rights": ["serviceConnect"], "primaryKey": POLICY_KEY, "secondaryKey": POLICY_KEY, field: entries });
     let reply = put(&world, "policies", &policies).await;

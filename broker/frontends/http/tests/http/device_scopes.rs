@@ -30,7 +30,6 @@ async fn add(world: &World, id: &str, is_edge: bool, parent: Option<&str>) -> St
 /// `top` has the children `leaf` and `middle`, and `middle` has the child `deep`. `other` has the child `foreign`.
 async fn hierarchy() -> World {
     let world = World::new();
-    world.hub.raise_level(3);
     let top = add(&world, "top", true, None).await;
     add(&world, "leaf", false, Some(&top)).await;
     let middle = add(&world, "middle", true, Some(&top)).await;
@@ -178,7 +177,6 @@ async fn a_request_that_a_revocation_overtakes_reads_and_sets_no_keys() {
             (json!({ "id": "top", "authentication": spare }), None),
         ] {
             let world = hierarchy().await;
-            world.hub.raise_level(4);
             // `$edgeHub` has no keys, and so uses those of its device.
             let setup = json!([{ "id": "top", "authentication": keys(DEVICE_KEY) }, { "id": "top", "moduleId": "m" }]);
             bulk(&world, setup).await;
@@ -209,7 +207,6 @@ async fn a_delayed_change_of_a_revoked_gateway_sets_no_keys() {
         (json!({ "id": "top", "statusReason": "this revokes nothing" }), 200),
     ] {
         let world = hierarchy().await;
-        world.hub.raise_level(4);
         bulk(&world, json!([{ "id": "top", "authentication": keys(DEVICE_KEY) }])).await;
         let release = world.hub.asks.hold(Fate::done());
         let overtake = async {
@@ -250,7 +247,6 @@ async fn a_delayed_request_reads_no_keys_that_were_set_outside_its_scope() {
         for revocation in &revocations {
             for earlier_reads in 0..100 {
                 let world = hierarchy().await;
-                world.hub.raise_level(4);
                 bulk(&world, json!([{ "id": "top", "authentication": keys(DEVICE_KEY) }])).await;
                 (0..earlier_reads).for_each(|_| world.hub.questions.next(Fate::done()));
                 let release = world.hub.questions.hold(Fate::done());

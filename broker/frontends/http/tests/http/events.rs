@@ -10,7 +10,6 @@ use crate::integration::world::{POLICY_KEY, World};
 const BATCH: &str = "Content-Type: application/vnd.microsoft.servicebus.json";
 
 async fn create(world: &World, name: &str) -> NamedStream {
-    world.hub.raise_level(3);
     named_streams::create(world.hub.node(1).as_ref(), name, 4, StreamRetention::default()).await.unwrap()
 }
 

@@ -4,27 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_devices::DeviceKey;
-use fleetline_http_front::{HubFileApi, StreamsApi};
+use fleetline_http_front::{HubFileApi, HubFileOptions, StreamsApi};
+use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::Fate;
 use fleetline_runtime::ownership::LEASE;
 use fleetline_settings::hub_file::{ExportPage, Report};
+use fleetline_settings::migration;
 use fleetline_types::PartitionId;
 use serde_json::{Value, json};
 
 use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
-pub fn old_world() -> World {
+pub fn world() -> World {
     let mut world = World::new();
     let mounts = &mut Arc::get_mut(&mut world.context).unwrap().mounts;
     mounts.push(StreamsApi::new(world.hub.node(1)));
-    mounts.push(HubFileApi::new(world.hub.node(1), Vec::new()));
-    world
-}
-
-fn world() -> World {
-    let world = old_world();
-    world.hub.raise_level(3);
+    mounts.push(HubFileApi::new(world.hub.node(1), Vec::new(), HubFileOptions::default()));
     world
 }
 
@@ -246,9 +242,8 @@ async fn a_running_file_stops_when_its_key_address_or_permission_is_revoked() {
 async fn a_running_file_stops_when_its_node_loses_the_settings_lease() {
     let mut world = World::new();
     // Each handle of a node has its own settings lease.
-    let api = HubFileApi::new(world.node.clone(), Vec::new());
+    let api = HubFileApi::new(world.node.clone(), Vec::new(), HubFileOptions::default());
     Arc::get_mut(&mut world.context).unwrap().mounts.push(api);
-    world.hub.raise_level(3);
     let sections = json!({ "streams": { "alarms": { "partitions": 1 } }, "devices": { "late": null } });
     world.hub.asks.next(Fate::done());
     let claim = world.hub.asks.hold(Fate::done());
@@ -288,8 +283,7 @@ async fn an_export_of_several_pages_has_every_device() {
 }
 
 #[tokio::test]
-async fn a_file_needs_level_3_and_the_actions_of_its_sections() {
-    assert!(post(&old_world(), "/hub/apply", json!({ "sections": plant() })).await.needs_upgrade);
+async fn a_file_needs_the_actions_of_its_sections() {
     let world = world();
     let policy = json!({ "rights": ["registryWrite", "serviceConnect"], "actions": ["!twins/write"], "primaryKey": POLICY_KEY });
     apply(&world, json!({ "policies": { "limited": policy } }), false).await;
@@ -449,8 +443,7 @@ async fn an_export_has_no_firmware_offers_and_no_credentials_in_urls() {
 
 /// A hub whose policy `vendor` and device `old` were not created by a file, and a file that lists them.
 async fn existing_hub() -> (World, Value) {
-    let world = old_world();
-    world.hub.raise_level(4);
+    let world = world();
     world.add_device("old").await;
     let mut policies = world.owner("GET", "/hub/settings/policies", &[], "").await.json();
     policies["vendor"] =
@@ -590,4 +583,33 @@ async fn a_dropped_entry_is_named_with_the_owner_that_still_lists_it() {
     let expected = ["policies.app", "policies.vendor", "devices.old"]
         .map(|place| format!("{place} stays, because the owner b lists it"));
     assert_eq!((&reply["warnings"], &reply["leftovers"]), (&json!(expected), &json!(0)));
+}
+
+#[tokio::test]
+async fn an_old_file_undoes_no_migration_and_its_edits_are_reported() {
+    let world = world();
+    let mut file = json!({
+        "mqtt-bridges": { "plant": { "address": "mqtt://plant.test:1883" } },
+        "policies": { "app": { "rights": ["serviceConnect"], "streams": ["a"], "actions": ["streams/write"] } },
+    });
+    apply(&world, file.clone(), false).await;
+    for (name, value) in migration::pending(3, &|name| world.node.setting(name).value.to_vec()) {
+        world.hub.put(&name, value);
+    }
+    let migrated = export(&world).await;
+    assert_eq!(migrated["mqtt-bridges"]["plant"]["clientId"], "fleetline-plant");
+    assert_eq!(migrated["policies"]["app"]["actions"], json!(["events/send/action"]));
+    for (prune, adopt) in [(false, false), (true, true)] {
+        let report =
+            post(&world, "/hub/apply", json!({ "sections": file, "prune": prune, "adopt": adopt })).await;
+        let places: Vec<&str> = report.outdated.iter().map(|edit| edit.place.as_str()).collect();
+        assert_eq!(places, ["clientId", "actions[0]"]);
+        assert_eq!(export(&world).await, migrated);
+    }
+
+    file["mqtt-bridges"]["plant"]["clientId"] = json!("other");
+    file["policies"]["app"]["actions"] = json!(["events/send/action", "streams/write"]);
+    let report = post(&world, "/hub/apply", json!({ "sections": file })).await;
+    assert_eq!((report.changes.len(), report.outdated), (2, Vec::new()));
+    assert_eq!(world.hub.settings().policies["app"].actions, ["events/send/action", "streams/write"]);
 }

@@ -16,7 +16,6 @@ use crate::integration::world::{DEVICE_KEY, POLICY_KEY, VERSION, World};
 fn world() -> World {
     let mut world = World::new();
     Arc::get_mut(&mut world.context).unwrap().mounts.push(StreamsApi::new(world.node.clone()));
-    world.hub.raise_level(3);
     world
 }
 

@@ -15,7 +15,7 @@ async fn the_manual_has_all_routes() {
     let node_queries = NodeQueries::new(world.hub.node(1));
     let streams = StreamsApi::new(world.hub.node(1));
     let groups = ConsumerGroupsApi::new(world.hub.node(1));
-    let hub_file = HubFileApi::new(world.hub.node(1), Vec::new());
+    let hub_file = HubFileApi::new(world.hub.node(1), Vec::new(), Default::default());
     check_routes(
         "hub",
         routes()

@@ -340,9 +340,9 @@ async fn commands_are_settled() {
     world.hub.advance(60_001);
     let late = world.device("d", "DELETE", &format!("{COMMANDS}/{}", lock(&three)), &[], b"").await;
     assert_eq!(late.error(), "DeviceMessageLockLost");
-    // A lock that was lost: back to the queue, and the count stays.
+    // An expired lock returns the message to the queue, and counts as a delivery.
     let again = get().await;
-    assert_eq!((again.body.as_slice(), again.header("iothub-deliverycount")), (&b"three"[..], Some("0")));
+    assert_eq!((again.body.as_slice(), again.header("iothub-deliverycount")), (&b"three"[..], Some("1")));
     // Somebody else's lock is none.
     world.add_device("e").await;
     let other = world
@@ -417,9 +417,7 @@ async fn limits() {
     let world = World::new();
     world.add_device("d").await;
     world.add_device("e").await;
-    world.hub.set(|settings| {
-        (settings.limits.device.messages, settings.limits.device.operations) = (1, 1);
-    });
+    world.hub.put("limits", r#"{"device":{"messages":1,"operations":1}}"#);
     // A node without limits looks for some now and then.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let send = async |device: &str| {

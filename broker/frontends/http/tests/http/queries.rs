@@ -1,10 +1,9 @@
-//! Queries at feature level 3, across three partitions. `twins.rs` tests them below that level.
+//! Queries across three partitions.
 
 use fleetline_devices::{
     Condition, DeviceKey, JobResultRow, NoteResult, Op, PutDevice, PutDocument, job_state,
 };
 use fleetline_iothub::errors::ErrorCode;
-use fleetline_types::Feature;
 use serde_json::{Value, json};
 
 use crate::integration::client::Reply;
@@ -13,7 +12,6 @@ use crate::integration::world::{DEVICE_KEY, World};
 /// A hub with the devices `d00` to `d29`.
 fn world() -> World {
     let world = World::new();
-    world.hub.raise_level(Feature::Fleet.level());
     for number in 0..30 {
         let key = DeviceKey::device(format!("d{number:02}"));
         let put = PutDevice {
@@ -145,8 +143,6 @@ async fn refusals_say_what_to_do() {
     let reply = ask(&world(), "service", "SELECT *\nFROM devices WHERE site = 1", &[]).await;
     assert_eq!((reply.status, reply.error().as_str()), (400, "ArgumentInvalid"));
     assert!(reply.error_text().contains("line 2, column 20: unknown field site"), "{reply:?}");
-    let before_upgrade = ask(&World::new(), "service", "SELECT COUNT() AS n FROM devices", &[]).await;
-    assert!(before_upgrade.error_text().contains("fleetline cluster upgrade finish"), "{before_upgrade:?}");
 }
 
 #[tokio::test]

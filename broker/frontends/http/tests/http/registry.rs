@@ -2,7 +2,7 @@
 
 use fleetline_devices::{Depart, DeviceKey, Op, PutDocument, TICKETS_PREFIX, Ticket};
 use fleetline_hub::provisioning::{HANDOVER_ANNOUNCEMENT, HANDOVER_PROBE};
-use fleetline_types::Feature;
+use fleetline_iothub::model::format_etag;
 use serde_json::json;
 
 use crate::integration::world::{DEVICE_KEY, World};
@@ -12,11 +12,13 @@ use crate::integration::world::{DEVICE_KEY, World};
 async fn identities() {
     let world = World::new();
     let made = world.owner("PUT", "/devices/d1", &[], "{\"deviceId\":\"d1\"}").await;
-    assert_eq!((made.status, made.header("etag")), (200, Some("\"MQ==\"")));
+    // An ETag starts at the time of creation in microseconds, so that it never repeats.
+    let etag = |changes: u64| format_etag(world.hub.now_ms() * 1000 + changes);
+    assert_eq!((made.status, made.header("etag")), (200, Some(format!("\"{}\"", etag(0)).as_str())));
     let json = made.json();
     assert_eq!(
         (&json["deviceId"], &json["etag"], &json["status"]),
-        (&json!("d1"), &json!("MQ=="), &json!("enabled"))
+        (&json!("d1"), &json!(etag(0)), &json!("enabled"))
     );
     let key = json["authentication"]["symmetricKey"]["primaryKey"].as_str().unwrap().to_owned();
     assert_eq!(key.len(), 44);
@@ -27,23 +29,23 @@ async fn identities() {
 
     // Empty keys keep what is there; all spellings of an etag are taken.
     for (header, etag) in [
-        ("If-Match: \"MQ==\"", "Mg=="),
-        ("If-Match: Mg==", "Mw=="),
-        ("If-Match: \"*\"", "NA=="),
-        ("If-Match: *", "NQ=="),
+        (format!("If-Match: \"{}\"", etag(0)), etag(1)),
+        (format!("If-Match: {}", etag(1)), etag(2)),
+        ("If-Match: \"*\"".to_owned(), etag(3)),
+        ("If-Match: *".to_owned(), etag(4)),
     ] {
         let body = "{\"deviceId\":\"d1\",\"statusReason\":\"x\",\"status\":\"Enabled\"}";
-        let changed = world.owner("PUT", "/devices/d1", &[header], body).await;
+        let changed = world.owner("PUT", "/devices/d1", &[&header], body).await;
         assert_eq!((changed.status, changed.json()["etag"].clone()), (200, json!(etag)), "{header}");
         assert_eq!(changed.json()["authentication"]["symmetricKey"]["primaryKey"], json!(key));
     }
-    for header in ["If-Match: \"MQ==\"", "If-Match: nonsense", "If-Match: "] {
+    for header in [format!("If-Match: \"{}\"", etag(0)).as_str(), "If-Match: nonsense", "If-Match: "] {
         let refused = world.owner("PUT", "/devices/d1", &[header], "{}").await;
         assert_eq!((refused.status, refused.error().as_str()), (412, "PreconditionFailed"), "{header}");
         let refused = world.owner("DELETE", "/devices/d1", &[header], "").await;
         assert_eq!((refused.status, refused.error().as_str()), (412, "PreconditionFailed"), "{header}");
     }
-    assert_eq!(world.owner("GET", "/Devices/d1/", &[], "").await.json()["etag"], json!("NQ=="));
+    assert_eq!(world.owner("GET", "/Devices/d1/", &[], "").await.json()["etag"], json!(etag(4)));
     assert_eq!(world.owner("DELETE", "/devices/d1", &["If-Match: *"], "").await.status, 204);
     for method in ["GET", "DELETE"] {
         let gone = world.owner(method, "/devices/d1", &[], "").await;
@@ -59,7 +61,6 @@ async fn identities() {
 #[tokio::test]
 async fn an_update_keeps_an_omitted_status_and_omitted_credentials() {
     let world = World::new();
-    world.hub.raise_level(4);
     let authentication = json!({"type": "certificateAuthority"});
     let body = json!({"status": "disabled", "statusReason": "lost", "authentication": authentication});
     for path in ["/devices/d", "/devices/d/modules/m"] {
@@ -321,8 +322,9 @@ async fn limited_policies() {
         ("GET", "/twins/plant-1", 200),
         ("GET", "/twins/other", 401),
         ("PATCH", "/twins/plant-1", 401),
+        // A query is limited to the devices of the policy.
+        ("POST", "/devices/query", 200),
         // About all devices.
-        ("POST", "/devices/query", 401),
         ("GET", "/statistics/service", 401),
     ];
     for (method, target, status) in rows {
@@ -409,18 +411,14 @@ async fn a_failed_bulk_request_names_its_error() {
 #[tokio::test]
 async fn a_hub_announces_handovers_in_the_body_of_a_404() {
     let world = World::new();
-    for (level, announces) in [(3, false), (Feature::DeviceMoves.level(), true)] {
-        world.hub.raise_level(level);
-        let reply = world.owner("GET", &format!("/devices/{HANDOVER_PROBE}"), &[], "").await;
-        assert_eq!((reply.status, reply.error().as_str()), (404, "DeviceNotFound"));
-        assert_eq!(reply.error_text().contains(HANDOVER_ANNOUNCEMENT), announces);
-    }
+    let reply = world.owner("GET", &format!("/devices/{HANDOVER_PROBE}"), &[], "").await;
+    assert_eq!((reply.status, reply.error().as_str()), (404, "DeviceNotFound"));
+    assert!(reply.error_text().contains(HANDOVER_ANNOUNCEMENT));
 }
 
 #[tokio::test]
 async fn the_identities_of_a_moving_device_are_locked() {
     let world = World::new();
-    world.hub.raise_level(Feature::DeviceMoves.level());
     world.add_device("leaving").await;
     let reserve = |device: &str, ticket: &str| {
         let name = format!("{TICKETS_PREFIX}{device}/{ticket}");

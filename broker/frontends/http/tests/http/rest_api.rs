@@ -100,7 +100,6 @@ async fn the_audit_log_has_each_request() {
 #[tokio::test]
 async fn the_audit_log_has_the_replicated_entries_of_a_former_node() {
     let world = world();
-    world.hub.raise_level(4);
     let line = r#"{"time":"2026-12-21T17:05:09.0000000Z","action":"delete device"}"#;
     for (name, value) in [("audit/logs/a", r#"{"node":7,"set":"hub"}"#), ("audit/chunks/a/f", line)] {
         let put = PutDocument {

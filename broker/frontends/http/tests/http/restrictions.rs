@@ -36,7 +36,6 @@ async fn a_bulk_request_writes_twins_only_with_the_action_for_twins() {
 #[tokio::test]
 async fn a_bulk_update_keeps_the_fields_that_it_does_not_mention() {
     let world = World::new();
-    world.hub.raise_level(fleetline_types::Feature::UniqueEtags.level());
     let scope = "ms-azure-iot-edge://gateway-637";
     let bulk = async |items: Value| post(&world, "registryReadWrite", &[], "/devices", &items).await.status;
     let created = json!([
@@ -133,7 +132,6 @@ async fn new_short_keys_are_refused_and_stored_short_keys_stay() {
 #[tokio::test]
 async fn a_caller_who_may_only_look_gets_no_secrets_from_twins() {
     let world = World::new();
-    world.hub.raise_level(3);
     world.add_device("d").await;
     let desired = json!({
         "runtime": { "registryCredentials": { "acr": { "username": "puller", "password": "hunter2" } } },

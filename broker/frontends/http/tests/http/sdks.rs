@@ -1,8 +1,6 @@
 //! Requests as single SDKs and tools send them, where these differ from what the others do.
 
 use fleetline_devices::{AuthKind, CertificateProof, DeviceKey};
-use fleetline_http_front::{HttpLimits, ObjectLimits};
-use object_store::memory::InMemory;
 use serde_json::{Value, json};
 
 use crate::integration::twins::query;
@@ -297,29 +295,4 @@ async fn pages_of_a_query() {
     }
     let go = world.owner("POST", "/devices/query", &[], "{\"Query\":\"SELECT * FROM devices\"}").await;
     assert_eq!(go.json().as_array().unwrap().len(), 60);
-}
-
-/// A request looks at a bounded number of identities. What it hasn't seen is in the pages behind.
-#[tokio::test]
-async fn a_long_search_is_cut() {
-    let limits = HttpLimits { query_scan_max: 10, ..HttpLimits::default() };
-    let world = World::with(std::sync::Arc::new(InMemory::new()), ObjectLimits::default(), limits);
-    for number in 0..200 {
-        world.add_device(&format!("d{number:03}")).await;
-    }
-    let mut all = Vec::new();
-    let mut token = String::new();
-    let mut pages = 0;
-    loop {
-        let header = format!("x-ms-continuation: {token}");
-        let (ids, next) =
-            query(&world, "SELECT * FROM devices WHERE STARTSWITH(id, 'd19')", &[&header]).await;
-        all.extend(ids);
-        pages += 1;
-        let Some(next) = next else { break };
-        token = next;
-    }
-    all.sort();
-    assert_eq!(all, (190..200).map(|number| format!("d{number}")).collect::<Vec<_>>());
-    assert!(pages > 1);
 }

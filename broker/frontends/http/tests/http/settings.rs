@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use fleetline_hub::cluster::Cluster;
 use fleetline_settings::SETTINGS;
+use fleetline_settings::definitions::signalr::SIGNALR;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
@@ -57,7 +57,6 @@ async fn policies_are_compared_and_set() {
 #[tokio::test(start_paused = true)]
 async fn a_wildcard_replaces_a_version_that_was_stored_during_the_request() {
     let world = World::new();
-    world.hub.release.lock().level = 4;
     let login = world.policy("iothubowner");
     let head = format!(
         "PUT /hub/settings/routing?{VERSION} HTTP/1.1\r\nhost: hub.example\r\n{login}\r\nif-match: *\r\ncontent-length: 2\r\n\r\n"
@@ -76,7 +75,6 @@ async fn a_wildcard_replaces_a_version_that_was_stored_during_the_request() {
 async fn a_node_that_is_behind_applies_if_match_to_the_current_version() {
     for (condition, status) in [("If-Match: *", 204), ("If-Match: \"0\"", 412)] {
         let world = World::new();
-        world.hub.release.lock().level = 4;
         world.node.fall_behind();
         let endpoint =
             json!({"kind": "stream", "stream": "s", "generation": 5, "startMs": 4, "createdVersion": 1});
@@ -106,7 +104,6 @@ async fn a_change_does_not_undo_the_revocation_of_its_caller() {
 #[tokio::test]
 async fn a_node_that_is_behind_does_not_create_an_endpoint_again() {
     let world = World::new();
-    world.hub.release.lock().level = 4;
     world.node.fall_behind();
     let endpoint =
         json!({"kind": "stream", "stream": "s", "generation": 5, "startMs": 4, "createdVersion": 1});
@@ -120,25 +117,21 @@ async fn a_node_that_is_behind_does_not_create_an_endpoint_again() {
 }
 
 #[tokio::test]
-async fn data_rules_change_only_on_request_and_are_stored_only_from_level_5() {
+async fn data_rules_change_only_on_request() {
     let world = World::new();
     let path = "/hub/settings/routing";
-    for (level, given, status, stored) in [
-        (3, Some("lenient"), 204, None),
-        (3, Some("strict"), 400, None),
-        (4, Some("lenient"), 400, None),
-        (5, None, 204, None),
-        (5, Some("lenient"), 204, Some("lenient")),
-        (5, None, 204, Some("lenient")),
-        (5, Some("loose"), 400, Some("lenient")),
-        (5, Some("strict"), 204, Some("strict")),
+    for (given, status, stored) in [
+        (None, 204, None),
+        (Some("lenient"), 204, Some("lenient")),
+        (None, 204, Some("lenient")),
+        (Some("loose"), 400, Some("lenient")),
+        (Some("strict"), 204, Some("strict")),
     ] {
-        world.hub.release.lock().level = level;
         let routing = json!({"endpoints": {"e": {"kind": "stream", "stream": "s", "dataRules": given}}});
         let reply = world.owner("PUT", path, &["If-Match: *"], &routing.to_string()).await;
         let found = world.owner("GET", path, &[], "").await.json();
         let found = (reply.status, found["endpoints"]["e"]["dataRules"].as_str());
-        assert_eq!(found, (status, stored), "{given:?} at level {level}");
+        assert_eq!(found, (status, stored), "{given:?}");
     }
 }
 
@@ -147,7 +140,6 @@ async fn data_rules_change_only_on_request_and_are_stored_only_from_level_5() {
 #[tokio::test]
 async fn settings_are_as_taught() {
     let world = World::new();
-    world.hub.release.lock().level = fleetline_types::FEATURE_LEVEL;
     for setting in SETTINGS {
         let path = format!("/hub/settings/{}", setting.name);
         let put = async |value: &Value| world.owner("PUT", &path, &["If-Match: *"], &value.to_string()).await;
@@ -195,50 +187,6 @@ async fn schemas_are_served_under_the_documented_names() {
     assert_eq!(world.hub.settings().sign_in.issuer, "https://login.example.com");
 }
 
-/// A node of release 0.2.0 would ignore these.
-#[tokio::test]
-async fn deny_rules_and_anonymous_clients_need_feature_level_3() {
-    let world = World::new();
-    world.hub.release.lock().level = 2;
-    let put = async |name: &str, value: Value| {
-        world.owner("PUT", &format!("/hub/settings/{name}"), &["If-Match: *"], &value.to_string()).await
-    };
-    for (name, value) in [
-        ("mqtt-groups", json!({ "a": { "where": "name = 'a'", "denyPublish": ["lock"] } })),
-        ("mqtt", json!({ "maxSubscriptions": 5 })),
-        ("fleet", json!({ "indexes": ["properties.reported.firmware"] })),
-        ("event-hubs", json!({ "partitionKeyHash": "azure" })),
-        ("mqtt-anonymous", json!({ "a": { "networks": ["10.0.0.0/8"], "subscribe": ["#"] } })),
-    ] {
-        assert!(put(name, value).await.error_text().contains("need feature level 3"), "{name}");
-    }
-    assert_eq!(
-        put("mqtt-groups", json!({ "a": { "where": "name = 'a'", "publish": ["a"] } })).await.status,
-        204
-    );
-}
-
-#[tokio::test]
-async fn defaults_of_level_4_fields_are_accepted_and_not_stored_at_level_3() {
-    let world = World::new();
-    world.hub.release.lock().level = 3;
-    for (name, field, default) in [
-        ("mqtt", "maxQueuedMessages", 1000),
-        ("mqtt", "maxQueuedBytes", 1 << 30),
-        ("group-expiry", "idleSeconds", 0),
-    ] {
-        let path = format!("/hub/settings/{name}");
-        let put = async |value: u64| {
-            world.owner("PUT", &path, &["If-Match: *"], &json!({ field: value }).to_string()).await
-        };
-        assert!(put(default + 1).await.error_text().contains("need feature level 4"), "{field}");
-        assert_eq!(put(default).await.status, 204, "{field}");
-        let stored: Value = serde_json::from_slice(&world.hub.node(1).setting(name).value).unwrap();
-        assert_eq!(stored.get(field), None);
-        assert_eq!(world.owner("GET", &path, &[], "").await.json()[field], default);
-    }
-}
-
 /// Whether `value` has all that `part` has.
 fn has(value: &Value, part: &Value) -> bool {
     match (value, part) {
@@ -282,7 +230,7 @@ async fn realtime() {
     let whole =
         json!({ "accessKeys": { "primary": POLICY_KEY }, "connectionSecret": POLICY_KEY, "upstreams": [] });
     assert_eq!(put(whole.clone()).await, 204);
-    assert_eq!(world.hub.settings().realtime, whole);
+    assert_eq!(world.hub.settings().json(&SIGNALR), whole);
     assert_eq!(world.owner("GET", "/hub/settings/realtime", &[], "").await.status, 200);
 }
 
@@ -334,7 +282,6 @@ async fn authorities_are_proved() {
 #[tokio::test]
 async fn an_ignored_field_is_named_in_a_warning() {
     let world = World::new();
-    world.hub.raise_level(3);
     let routing = json!({
         "routes": [{ "name": "a", "description": "for billing", "endpointNames": ["e"] }],
         "endpoints": { "e": { "kind": "topic", "topic": "out" } },

@@ -4,22 +4,15 @@ use std::sync::Arc;
 
 use fleetline_devices::EventRow;
 use fleetline_http_front::StreamsApi;
-use fleetline_runtime::Service;
 use serde_json::json;
 
 use crate::integration::world::{POLICY_KEY, World};
 
 const ALARMS: &str = "/hub/streams/alarms";
 
-fn old_world() -> World {
+fn world() -> World {
     let mut world = World::new();
     Arc::get_mut(&mut world.context).unwrap().mounts.push(StreamsApi::new(world.hub.node(1)));
-    world
-}
-
-fn world() -> World {
-    let world = old_world();
-    world.hub.raise_level(3);
     world
 }
 
@@ -104,14 +97,6 @@ async fn a_wrong_request_names_its_cause_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn an_unfinished_upgrade_is_explained() {
-    let world = old_world();
-    let reply = world.owner("PUT", ALARMS, &[], "").await;
-    assert_eq!(reply.status, 400);
-    assert!(reply.json()["Message"].as_str().unwrap().contains("fleetline cluster upgrade finish"));
-}
-
-#[tokio::test]
 async fn a_policy_for_some_streams_sees_only_those() {
     let world = world();
     world.hub.create_stream("alarms", 1);
@@ -131,10 +116,8 @@ async fn a_policy_for_some_streams_sees_only_those() {
 }
 
 #[tokio::test]
-async fn compaction_needs_its_level_and_only_a_patch_keeps_it() {
+async fn only_a_patch_keeps_the_compaction() {
     let world = world();
-    assert_eq!(world.owner("PUT", ALARMS, &[], r#"{"compact":true}"#).await.status, 400);
-    world.hub.raise_level(4);
     for (method, body, is_compacted) in
         [("PUT", r#"{"compact":true}"#, true), ("PATCH", r#"{"keepAll":true}"#, true), ("PUT", "{}", false)]
     {
@@ -144,25 +127,4 @@ async fn compaction_needs_its_level_and_only_a_patch_keeps_it() {
             "{method} {body}"
         );
     }
-}
-
-#[tokio::test]
-async fn a_restricted_policy_that_will_manage_its_streams_is_named_until_the_level_rises() {
-    let world = world();
-    let mut policies = serde_json::to_value(&world.hub.settings().policies).unwrap();
-    for (name, streams, action) in [
-        ("app", vec!["a*"], "streams/write"),
-        ("sender", vec!["a*"], "events/send/action"),
-        ("wide", vec![], "streams/write"),
-    ] {
-        policies[name] = policies["service"].clone();
-        policies[name]["streams"] = json!(streams);
-        policies[name]["actions"] = json!([action]);
-    }
-    world.hub.put("policies", policies.to_string());
-    let api = StreamsApi::new(world.hub.node(1));
-    let named: Vec<String> = api.health_issues().into_iter().map(|issue| issue.subject).collect();
-    assert_eq!(named, ["app"]);
-    world.hub.raise_level(4);
-    assert_eq!(api.health_issues(), []);
 }

@@ -86,21 +86,13 @@ async fn a_shared_disk_keeps_its_reserve() {
 
 /// Each of these characters takes 9 bytes in the store. The store of a directory splits such a name.
 #[tokio::test]
-async fn a_name_may_be_longer_than_a_file_name_on_disk_from_level_4_on() {
+async fn a_name_may_be_longer_than_a_file_name_on_disk() {
     let store = Arc::new(InMemory::new());
     let files = ObjectFront::on_disk(store.clone(), limits(), Arc::new(|| Ok(1000)));
     let world = World::with_files(files.clone(), HttpLimits::default());
     let _service = UploadService::new(world.node.clone(), &files, true);
     world.add_device("d").await;
     let name = "温".repeat(29);
-    world.hub.raise_level(3);
-    begin(&world, &("温".repeat(28) + "abc")).await;
-    let body = json!({ "blobName": name }).to_string();
-    let refused = world.device("d", "POST", "/devices/d/files", &[], body.as_bytes()).await;
-    assert_eq!(refused.status, 400);
-    assert!(String::from_utf8(refused.body).unwrap().contains("261 bytes"));
-
-    world.hub.raise_level(4);
     let target = address(&begin(&world, &name).await, "").replace('温', "%E6%B8%A9");
     assert_eq!(put(&world, &target, 10).await.0, 201);
     assert_eq!(store.head(&Path::from(format!("uploads/d/{name}"))).await.unwrap().size, 10);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use fleetline_devices::{BeginUpload, DeviceKey, Op, UploadRow};
 use fleetline_http_front::{HttpLimits, ObjectLimits};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
@@ -38,23 +39,20 @@ async fn finish(world: &World, begun: &Value) {
 
 pub const BLOCK_BLOB: &str = "x-ms-blob-type: BlockBlob";
 
-/// A signed URL stops working when its device is disabled or deleted. From feature level 3 on, it also doesn't work for a new
+/// A signed URL stops working when its device is disabled or deleted. It also doesn't work for a new
 /// device with the same ID.
 #[tokio::test]
 async fn a_revoked_device_uploads_nothing() {
     let world = World::new();
     let put = async |target: &str| storage(&world, "PUT", target, &[BLOCK_BLOB], b"x").await.status;
-    for level in [1, 3] {
-        world.hub.release.lock().level = level;
-        world.add_device("d").await;
-        let target = address(&begin(&world, "f").await, "");
-        assert_eq!(put(&target).await, 201);
-        world.disable("d").await;
-        assert_eq!(put(&target).await, 403);
-        assert_eq!(storage(&world, "GET", &target, &[], b"").await.status, 403);
-        assert_eq!(world.owner("DELETE", "/devices/d", &["If-Match: *"], "").await.status, 204);
-        assert_eq!(put(&target).await, 403);
-    }
+    world.add_device("d").await;
+    let target = address(&begin(&world, "f").await, "");
+    assert_eq!(put(&target).await, 201);
+    world.disable("d").await;
+    assert_eq!(put(&target).await, 403);
+    assert_eq!(storage(&world, "GET", &target, &[], b"").await.status, 403);
+    assert_eq!(world.owner("DELETE", "/devices/d", &["If-Match: *"], "").await.status, 204);
+    assert_eq!(put(&target).await, 403);
     world.add_device("d").await;
     let begun = begin(&world, "f").await;
     let target = address(&begun, "");
@@ -65,6 +63,29 @@ async fn a_revoked_device_uploads_nothing() {
     let done = world.device("d", "POST", &format!("{FILES}/notifications"), &[], body.as_bytes()).await;
     assert_eq!(done.status, 400, "{done:?}");
     assert_eq!(put(&address(&begin(&world, "f").await, "")).await, 201);
+}
+
+/// A device may have started this upload before its hub was upgraded from release 0.3.0.
+#[tokio::test]
+async fn an_upload_without_an_id_can_be_finished() {
+    let world = World::new();
+    world.add_device("d").await;
+    let target = address(&begin(&world, "f").await, "");
+    assert_eq!(storage(&world, "PUT", &target, &[BLOCK_BLOB], b"x").await.status, 201);
+    let key = DeviceKey::device("d");
+    // The name `d/f` in Base64 follows the dot.
+    let id = "0123.ZC9m";
+    let upload = UploadRow {
+        correlation_id: id.to_owned(),
+        blob: "d/f".to_owned(),
+        started_ms: 0,
+        expires_ms: world.hub.now_ms() + 1000,
+    };
+    let auth_version = world.hub.view(&key).device.auth_version;
+    world.hub.apply_to(&key, Op::BeginUpload(BeginUpload { key: key.clone(), auth_version, upload }));
+    let body = json!({"correlationId": id, "isSuccess": true}).to_string();
+    let done = world.device("d", "POST", &format!("{FILES}/notifications"), &[], body.as_bytes()).await;
+    assert_eq!(done.status, 204, "{done:?}");
 }
 
 /// The whole way, on a real folder: begin, put, read, say so, hear of it.
@@ -174,10 +195,7 @@ async fn blocks() {
         .into_iter()
         .map(|meta: object_store::Result<object_store::ObjectMeta>| meta.unwrap().location.to_string())
         .collect();
-    assert!(
-        matches!(&left[..], [marker, file] if marker.starts_with("finished/") && file == "uploads/d/big"),
-        "{left:?}"
-    );
+    assert_eq!(left, ["uploads/d/big"]);
 }
 
 /// A client repeats its list if the response is lost. It may also replace, add or omit blocks.

@@ -43,7 +43,6 @@ impl Hub {
         let limits = ObjectLimits { part_bytes: PART_BYTES, files_kept, ..ObjectLimits::default() };
         let objects = [(); 2].map(|()| ObjectFront::new(Arc::new(store.clone()), limits.clone()));
         let one = World::with_files(objects[0].clone(), HttpLimits::default());
-        one.hub.raise_level(4);
         one.add_device("d").await;
         one.hub.start(2);
         let two = World::on_node(one.hub.clone(), 2, objects[1].clone(), HttpLimits::default());
@@ -222,18 +221,6 @@ async fn an_abandoned_join_does_not_replace_a_later_write_of_its_upload() {
             "the first join has stopped early"
         );
     }
-}
-
-/// Below feature level 4, a URL has no upload ID.
-#[tokio::test(start_paused = true)]
-async fn an_abandoned_join_without_an_upload_id_does_not_replace_a_later_write() {
-    let hub = Hub::with_slow_link().await;
-    hub.nodes[0].hub.release.lock().level = 3;
-    let (upload, list, _) = hub.send_blocks().await;
-    timeout(PART_TIME, hub.commit(0, &upload, &list)).await.unwrap_err();
-    assert_eq!(hub.send(&upload, "", b"newer").await, 201);
-    sleep(10 * PART_TIME).await;
-    assert_eq!(hub.ask("GET").await.1, b"newer");
 }
 
 /// The Python SDK chooses new block IDs when an application calls it again.

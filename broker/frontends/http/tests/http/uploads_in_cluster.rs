@@ -36,7 +36,6 @@ impl Node {
             World::on_node(first.world.hub.clone(), number, objects.clone(), HttpLimits::default())
         } else {
             let world = World::with_files(objects.clone(), HttpLimits::default());
-            world.hub.raise_level(4);
             world.add_device("d").await;
             world
         };

@@ -58,7 +58,6 @@ impl Pair {
         let objects = ObjectFront::new(store.clone(), limits.clone());
         let slow_objects = ObjectFront::new(Arc::new(gated), limits);
         let healthy = World::with_files(objects.clone(), HttpLimits::default());
-        healthy.hub.raise_level(4);
         healthy.add_device("d").await;
         healthy.hub.start(2);
         let slow = World::on_node(healthy.hub.clone(), 2, slow_objects.clone(), HttpLimits::default());

@@ -53,7 +53,6 @@ impl World {
             host_name: "hub.example".into(),
             host_names: vec!["hub.example".into()],
             policies: default_policies(|| POLICY_KEY.to_owned()),
-            policies_version: 1,
             ..HubSettings::default()
         };
         let options = MemoryOptions { partitions: 3, settings, time_flows: false, ..Default::default() };
