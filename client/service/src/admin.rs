@@ -9,7 +9,7 @@ use fleetline_native::model::{
 };
 use fleetline_native::{HubError, Reply, Request, stream_catalog};
 use fleetline_types::streams::{NamedStream, StreamCatalog, group_of_start_marker};
-use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
+use fleetline_types::{NodeId, Offset, PartitionId};
 use futures::future::join_all;
 
 use crate::cluster::{Cluster, Target, expect_reply, wrong_reply};
@@ -24,7 +24,7 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// One node's report of its partitions.
 #[derive(Debug)]
-#[allow(clippy::exhaustive_structs, reason = "released")]
+#[allow(clippy::exhaustive_structs, reason = "applications build or destructure it")]
 pub struct NodePartitions {
     /// The node.
     pub node: NodeInfo,
@@ -34,7 +34,7 @@ pub struct NodePartitions {
 
 /// One node's report of its release.
 #[derive(Debug)]
-#[allow(clippy::exhaustive_structs, reason = "released")]
+#[allow(clippy::exhaustive_structs, reason = "applications build or destructure it")]
 pub struct NodeRelease {
     /// The node.
     pub node: NodeInfo,
@@ -43,8 +43,7 @@ pub struct NodeRelease {
 }
 
 /// Looks at a cluster and changes it. Cheap to clone. Methods about consumer groups and single partitions work on the
-/// stream of the [`Client`](crate::Client) that created it. [`PlacementAdmin`](crate::PlacementAdmin) changes the
-/// replication factor, and which nodes may lead.
+/// stream of the [`Client`](crate::Client) that created it.
 ///
 /// Each method takes up to [`ClientOptions::request_timeout`]. Dropped before it is done, a change
 /// may have happened or not; the others change nothing.
@@ -83,14 +82,6 @@ impl Admin {
     }
 
     pub(crate) async fn catalog(&self) -> Result<StreamCatalog, ClientError> {
-        // A node of an earlier release would close the connection. A cluster with such a node has no streams.
-        let Release { level, known, .. } = self.metadata().await?.release;
-        if !Feature::NamedStreams.is_enabled_at(level)
-            && (known.is_empty()
-                || known.iter().any(|(_, known)| !Feature::NamedStreams.is_enabled_at(*known)))
-        {
-            return Ok(StreamCatalog::default());
-        }
         Ok(stream_catalog::from_report(&self.report(Report::Streams).await?).ok_or_else(wrong_reply)?)
     }
 
@@ -255,25 +246,69 @@ impl Admin {
             ClusterChange::TransferLeader { partition, .. } => Target::Leader(partition),
             _ => Target::Control,
         };
-        match self.cluster.call(target, Repeat::Never, Request::Change(change)).await? {
+        let repeat = match change {
+            ClusterChange::Maintenance { .. } | ClusterChange::UnpinLeaders => Repeat::Safe,
+            _ => Repeat::Never,
+        };
+        match self.cluster.call(target, repeat, Request::Change(change)).await? {
             Reply::Done => Ok(()),
             _ => Err(wrong_reply().into()),
         }
     }
 
-    /// Creates a token with which two nodes may join, valid for at most a day. Needs admin access.
+    /// The hub's replication factor. Needs admin access.
+    ///
+    /// # Errors
+    /// [`ClientError`] when no node answers.
+    pub async fn replication_factor(&self) -> Result<u32, ClientError> {
+        let request = Request::ReplicationFactor { set: None, fewer_replicas: false };
+        let factor = self.call_for_text(Target::Control, Repeat::Safe, request).await?;
+        factor.parse().map_err(|_| wrong_reply().into())
+    }
+
+    /// Sets the replication factor to 1, 3 or 5. Returns once the change is committed, and replicas then move in the
+    /// background. A lower factor deletes copies, so it needs `fewer_replicas`. Needs admin access.
+    ///
+    /// # Errors
+    /// [`ClientError`], also if too few nodes answer or replicas are still moving.
+    pub async fn set_replication_factor(
+        &self,
+        replicas: u32,
+        fewer_replicas: bool,
+    ) -> Result<(), ClientError> {
+        let request = Request::ReplicationFactor { set: Some(replicas), fewer_replicas };
+        self.call_for_text(Target::Control, Repeat::Safe, request).await.map(drop)
+    }
+
+    /// Reports as JSON the nodes that are `lost`, the `partitions` that need a recovery with their surviving replicas, and
+    /// whether a recovery is `inProgress`. Changes nothing. Needs admin access.
+    ///
+    /// # Errors
+    /// [`ClientError`], also if the control group has no majority.
+    pub async fn recovery_report(&self) -> Result<String, ClientError> {
+        let request = Request::RecoverPartitions { partitions: Vec::new(), lost: Vec::new() };
+        self.call_for_text(Target::Control, Repeat::Safe, request).await
+    }
+
+    /// Begins to recover the `partitions` of a report, and gives up its `lost` nodes permanently. This can lose acknowledged
+    /// writes. Returns once the decision is committed, and the nodes then carry it out. Needs admin access.
+    ///
+    /// # Errors
+    /// [`ClientError`], with [`HubError::Invalid`] if the report is outdated. The call can be repeated safely.
+    pub async fn begin_recovery(
+        &self,
+        partitions: Vec<PartitionId>,
+        lost: Vec<NodeId>,
+    ) -> Result<(), ClientError> {
+        let request = Request::RecoverPartitions { partitions, lost };
+        self.call_for_text(Target::Control, Repeat::Safe, request).await.map(drop)
+    }
+
+    /// Creates a token with which `uses` nodes may join, valid for at most a day. With 0, two nodes may join. Needs admin access.
     ///
     /// # Errors
     /// [`ClientError`]; a token whose answer was lost expires unused.
-    pub async fn create_join_token(&self, valid_for: Duration) -> Result<String, ClientError> {
-        self.create_join_token_for(valid_for, 0).await
-    }
-
-    /// Like [`Admin::create_join_token`], for the given number of nodes. Release 0.1.0 does not limit the number.
-    ///
-    /// # Errors
-    /// See there.
-    pub async fn create_join_token_for(&self, valid_for: Duration, uses: u32) -> Result<String, ClientError> {
+    pub async fn create_join_token(&self, valid_for: Duration, uses: u32) -> Result<String, ClientError> {
         let request = Request::CreateJoinToken { valid_for, uses };
         expect_reply!(Reply::Token, self.cluster.call(Target::Control, Repeat::Safe, request).await?)
     }
@@ -281,15 +316,22 @@ impl Admin {
     /// Shows something of the cluster, as JSON. Needs admin access.
     ///
     /// # Errors
-    /// [`ClientError`], also from a node of release 0.1.0.
+    /// [`ClientError`] when the control group's leader doesn't answer.
     pub async fn report(&self, report: Report) -> Result<String, ClientError> {
-        let reply = self.cluster.call(Target::Control, Repeat::Safe, Request::Report(report)).await?;
-        expect_reply!(Reply::Report, reply)
+        self.call_for_text(Target::Control, Repeat::Safe, Request::Report(report)).await
+    }
+
+    async fn call_for_text(
+        &self,
+        target: Target,
+        repeat: Repeat,
+        request: Request,
+    ) -> Result<String, ClientError> {
+        expect_reply!(Reply::Report, self.cluster.call(target, repeat, request).await?)
     }
 
     /// Requests a JSON report from all nodes concurrently, such as their health issues or replica transfers. Needs
-    /// admin access. A node that does not respond is listed with its error, and so is a node of release 0.1.0, which
-    /// does not support reports.
+    /// admin access. A node that does not respond is listed with its error.
     ///
     /// # Errors
     /// [`ClientError`] if the list of nodes cannot be fetched.
@@ -302,34 +344,41 @@ impl Admin {
         Ok(join_all(nodes.into_iter().map(|node| self.report_of(node, report, what))).await)
     }
 
-    /// The report of one node, as [`Admin::report_all`] gives it. A node whose release doesn't know the report closes the
-    /// connection, and other calls to that node fail with it.
+    /// The report of one node, as [`Admin::report_all`] gives it.
     pub async fn report_of(
         &self,
         node: NodeInfo,
         report: Report,
         what: &'static str,
     ) -> (NodeInfo, Result<String, ClientError>) {
-        let options = &self.cluster.options;
-        // For the audit log, a node also waits for other nodes.
-        let is_slow = matches!(report, Report::Audit { .. });
-        let limit = if is_slow { options.request_timeout } else { options.connect_timeout };
-        let reply = self.ask_for(&node, Request::Report(report), what, limit).await;
+        let reply = self.ask(&node, Request::Report(report), what).await;
         (node, reply.and_then(|reply| expect_reply!(Reply::Report, reply)))
     }
 
-    /// The newest audit log lines of all nodes since a given time, as JSON objects with a `time` field. Needs admin
-    /// access. A node that does not respond is listed with its error. One node adds the replicated lines of lost and
-    /// former nodes, with their origin in the field `node`. If it can't read them, it adds a line with the field `incomplete`.
+    /// One page of the audit log, like the response of `GET /hub/audit`. `query` has that route's parameters, such as
+    /// `caller=anna&limit=100`. Needs admin access.
     ///
     /// # Errors
-    /// [`ClientError`] if the list of nodes cannot be fetched.
-    pub async fn audit(
-        &self,
-        since: TimestampMs,
-        lines_max: u32,
-    ) -> Result<Vec<(NodeInfo, Result<String, ClientError>)>, ClientError> {
-        self.report_all(Report::Audit { since, lines_max }, "audit").await
+    /// [`ClientError`], with [`HubError::Invalid`] for an invalid parameter.
+    pub async fn search_audit_log(&self, query: &str) -> Result<String, ClientError> {
+        self.call_for_text(Target::Any, Repeat::Safe, Request::SearchAuditLog(query.to_owned())).await
+    }
+
+    /// The hub setting `access` as JSON: `{"version": 3, "value": {…}}`. Needs admin access.
+    ///
+    /// # Errors
+    /// [`ClientError`] when no node answers.
+    pub async fn access_setting(&self) -> Result<String, ClientError> {
+        self.call_for_text(Target::Any, Repeat::Safe, Request::AccessSetting { set: None, version: 0 }).await
+    }
+
+    /// Replaces the hub setting `access` with this JSON, if it still has this version. Needs admin access.
+    ///
+    /// # Errors
+    /// [`ClientError`], with [`HubError::Invalid`] for an invalid value or an outdated version.
+    pub async fn set_access_setting(&self, value: &str, version: u64) -> Result<(), ClientError> {
+        let request = Request::AccessSetting { set: Some(value.to_owned()), version };
+        self.call_for_text(Target::Any, Repeat::Never, request).await.map(drop)
     }
 
     /// Asks the cluster CA to sign a certificate for a client or an administrator. Needs admin access.

@@ -45,7 +45,7 @@ const TURN_SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// How a consumer reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_structs, reason = "released")]
+#[allow(clippy::exhaustive_structs, reason = "applications build or destructure it")]
 pub struct ConsumerOptions {
     /// The bytes of batches that may be in flight or buffered. Default 4 MiB. A smaller value saves memory, and a larger
     /// value hides latency. Whatever the value, 32 consumers of a client buffer up to 2 MiB each, and the others 32 KiB.
@@ -64,7 +64,7 @@ impl Default for ConsumerOptions {
 
 /// Why there is no next batch.
 #[derive(Debug, Error)]
-#[allow(clippy::exhaustive_enums, reason = "released")]
+#[allow(clippy::exhaustive_enums, reason = "applications match all its variants")]
 pub enum ConsumeError {
     /// Retention has removed the next record, or it is lost to disk damage. Nothing is skipped silently: call
     /// [`Consumer::seek`] with `start` to continue after the gap.

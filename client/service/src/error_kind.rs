@@ -88,7 +88,7 @@ impl ClientError {
     }
 }
 
-/// The causes of [`SendError::Failed`]. That released type has only a text, which carries them. The first match applies.
+/// The causes of [`SendError::Failed`]. That variant has only a text, which carries them. The first match applies.
 const SEND_FAILURES: &[(Cause, ErrorKind)] = &[
     (Cause::CertificateRefused, ErrorKind::Forbidden),
     (Cause::DeliveryTimeout, ErrorKind::Unavailable),

@@ -77,9 +77,6 @@ impl GroupConsumer {
         let context = Arc::new(context);
         let mut member = member::Member::new(context.clone());
         let starts_at_end = context.options.group.start == ReadFrom::Latest;
-        if starts_at_end {
-            start::note_earlier_start(&context).await?;
-        }
         member.join().await?;
         let consumer = GroupConsumer { context: context.clone(), member: tokio::spawn(member.run()) };
         if starts_at_end && let Err(error) = start::settle(&context).await {
@@ -277,12 +274,6 @@ impl GroupMember {
     /// can go on.
     pub fn mark(&self, partition: PartitionId, next: Offset) -> Result<(), GroupError> {
         self.handle().mark(partition, next)
-    }
-
-    /// Like [`GroupMember::mark`], but it only logs an ignored mark.
-    #[deprecated(since = "0.5.0", note = "use `mark`, which reports an ignored mark")]
-    pub fn mark_processed(&self, partition: PartitionId, next: Offset) {
-        self.handle().mark_or_log(partition, next);
     }
 
     /// Stores a checkpoint now, and waits for it.

@@ -1,11 +1,9 @@
 //! Counts the records between two offsets, for the lag of a consumer.
-//!
-//! This call has its own type because [`Admin`] is released.
 
 use std::ops::Range;
 
 use fleetline_native::{Reply, Request};
-use fleetline_types::{Feature, Gaps, Offset, PartitionId};
+use fleetline_types::{Gaps, Offset, PartitionId};
 
 use crate::admin::Admin;
 use crate::cluster::{Target, expect_reply};
@@ -32,17 +30,12 @@ impl RecordCounter {
     /// # Errors
     /// [`ClientError`] when the partition's leader doesn't answer.
     pub async fn count(&self, partition: PartitionId, offsets: Range<Offset>) -> Result<u64, ClientError> {
-        if offsets.is_empty() || offsets.end < Gaps::LOWEST_END || !self.may_have_gaps().await? {
+        if offsets.is_empty() || offsets.end < Gaps::LOWEST_END {
             return Ok(Gaps::default().count(offsets));
         }
         let partition = self.admin.scope.resolve(partition);
         let request = Request::Gaps(partition);
         let reply = self.admin.cluster.call(Target::Leader(partition), Repeat::Safe, request).await?;
         Ok(expect_reply!(Reply::Gaps, reply)?.count(offsets))
-    }
-
-    /// A node of an earlier release would close the connection if it were asked.
-    async fn may_have_gaps(&self) -> Result<bool, ClientError> {
-        Ok(Feature::StableOffsets.is_enabled_at(self.admin.metadata().await?.release.level))
     }
 }

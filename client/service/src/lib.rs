@@ -27,11 +27,9 @@
 //! may have taken effect once). The options set the timeouts. Each method documents what happens when its future is
 //! dropped.
 #![deny(missing_docs)]
-// A new type must be able to gain variants and fields. Released types are exempt, because `#[non_exhaustive]` would break
-// their users.
+// A new type must be able to gain variants and fields. The exceptions are types that applications build or match in full.
 #![deny(clippy::exhaustive_enums, clippy::exhaustive_structs)]
 
-mod access_admin;
 mod admin;
 mod backoff;
 mod batch_format;
@@ -48,11 +46,9 @@ mod lag;
 mod leader_watcher;
 mod node_connection;
 mod options;
-mod placement_admin;
 mod producer;
 mod read_window;
 mod record;
-mod recovery_admin;
 mod request_retry;
 #[cfg(feature = "rest")]
 pub mod rest;
@@ -70,7 +66,6 @@ pub use fleetline_types::streams::{NamedStream, StreamRetention};
 pub use fleetline_types::{MemberId, NodeId, Offset, PartitionId, TimestampMs, partition_of_key};
 pub use futures::stream::{Stream, StreamExt, TryStreamExt};
 
-pub use access_admin::AccessAdmin;
 pub use admin::{Admin, NodePartitions, NodeRelease, join};
 pub use connection_events::ConnectionEvent;
 pub use consumer::{ConsumeError, Consumer, ConsumerOptions, ReceivedBatch};
@@ -82,10 +77,8 @@ pub use group::{
 };
 pub use lag::RecordCounter;
 pub use options::{ClientOptions, OptionsError};
-pub use placement_admin::PlacementAdmin;
 pub use producer::{BatchReceipt, Compression, Position, Positions, Producer, ProducerOptions, SendReceipt};
 pub use record::{ReceivedRecord, Record, Records};
-pub use recovery_admin::RecoveryAdmin;
 
 use cluster::Cluster;
 use fleetline_native::model::{Metadata, ReadFrom};

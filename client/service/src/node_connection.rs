@@ -9,7 +9,7 @@
 //!
 //! Read streams have connections of their own ([`Lane`]), so that answers never queue behind records.
 //!
-//! A node limits the streams of a connection, up to release 0.3.0 to 512. When they are used up, further streams go over
+//! A node limits the streams of a connection. When they are used up, further streams go over
 //! another connection to the same node.
 
 mod silent_connection;
@@ -52,9 +52,6 @@ const HEAD_START_ADDRESS: Duration = Duration::from_millis(250);
 /// How long an address that has worked before must fail until the endpoints are asked to forward. If the node is still alive
 /// then, the client has lost its route, or has an outdated answer from DNS.
 const DIRECT_ONLY_FOR: Duration = Duration::from_secs(2);
-/// How often an endpoint is tried while nodes of release 0.2.0 answer there. A load balancer may choose another node each
-/// time.
-const OLD_RELEASE_ATTEMPTS: usize = 8;
 
 /// How long a stream waits for the node to grant it, before another connection is opened.
 const STREAM_GRANT_WAIT: Duration = Duration::from_millis(500);
@@ -366,13 +363,11 @@ impl Connector {
         wanted: Option<NodeId>,
     ) -> Result<NodeConnection, String> {
         let connected = async {
-            for _ in 0..OLD_RELEASE_ATTEMPTS {
-                let connection = self.connect(address, wanted).await?;
-                if wanted.is_none_or(|node| node == connection.node) {
-                    return Ok(connection);
-                }
+            let connection = self.connect(address, wanted).await?;
+            match wanted.filter(|node| *node != connection.node) {
+                Some(node) => Err(format!("node {} answers in place of node {}", connection.node.0, node.0)),
+                None => Ok(connection),
             }
-            Err("the node there runs a release that doesn't forward connections".to_owned())
         };
         let waited = self.options.connect_timeout.as_millis();
         let late = |_| Err(format!("no connection in {waited} ms (the node is down, or UDP is blocked)"));

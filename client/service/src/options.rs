@@ -26,7 +26,7 @@ pub(crate) fn bounded(timeout: Duration) -> Duration {
 
 /// How to reach a cluster and how to behave there.
 #[derive(Clone)]
-#[allow(clippy::exhaustive_structs, reason = "released")]
+#[allow(clippy::exhaustive_structs, reason = "applications build or destructure it")]
 pub struct ClientOptions {
     /// `host:port` of some nodes, to begin with; the others are learned from them. The host part is
     /// the name that the node's certificate must carry. Nodes that the client can't reach directly are reached through
@@ -206,7 +206,7 @@ fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, O
 
 /// Options that can't work.
 #[derive(Debug, Error)]
-#[allow(clippy::exhaustive_enums, reason = "released")]
+#[allow(clippy::exhaustive_enums, reason = "applications match all its variants")]
 pub enum OptionsError {
     /// A file of the context directory can't be read.
     #[error("{path}: {error}; is this a directory written by `fleetline serve`?", path = path.display())]

@@ -36,7 +36,7 @@ const BATCHES_IN_FLIGHT_MAX: usize = 8;
 
 /// How a producer behaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_structs, reason = "released")]
+#[allow(clippy::exhaustive_structs, reason = "applications build or destructure it")]
 pub struct ProducerOptions {
     /// Bytes of a batch at which it closes. Default 64 KiB. Larger batches cost less per byte and take longer. A larger
     /// record is sent in its own batch. No batch exceeds the limit that the nodes announce, which is 1 MiB.

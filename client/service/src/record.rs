@@ -37,7 +37,7 @@ impl<'a> Record<'a> {
 /// A record as it was read. Its bytes are slices of the batch that it came in: keeping one record
 /// keeps its batch in memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_structs, reason = "released")]
+#[allow(clippy::exhaustive_structs, reason = "applications build or destructure it")]
 pub struct ReceivedRecord {
     /// Its place in the partition.
     pub offset: Offset,

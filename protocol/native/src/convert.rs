@@ -11,8 +11,7 @@ use fleetline_types::{Gaps, MemberId, NodeId, Offset, PartitionId};
 use crate::error::ProtocolError;
 use crate::model::{
     ArchivePiece, ArchiveRequest, CertifyReply, CertifyRequest, CheckpointInfo, ClusterChange,
-    GroupAssignment, GroupDescription, JoinReply, JoinRequest, LeaderChange, Metadata, PartitionInfo,
-    ReadFrom, Report,
+    GroupAssignment, GroupDescription, JoinReply, JoinRequest, Metadata, PartitionInfo, ReadFrom, Report,
 };
 use crate::proto;
 use crate::proto::answer::Reply as WireReply;
@@ -37,7 +36,7 @@ pub enum Request {
     },
     /// The node's view of a partition that it holds.
     PartitionInfo(PartitionId),
-    /// The offsets of a partition that hold no records. Nodes answer it if they know feature level 4.
+    /// The offsets of a partition that hold no records.
     Gaps(PartitionId),
     /// All partitions that the asked node holds.
     LocalPartitions,
@@ -108,26 +107,14 @@ pub enum Request {
     },
     /// Asks for a change of the cluster.
     Change(ClusterChange),
-    /// Asks for a change of which nodes may lead.
-    ChangeLeaders(LeaderChange),
-    /// Shows or changes the replication factor. The answer is a [`Reply::Report`] with the factor as a decimal number. Nodes
-    /// answer it if they know feature level 4.
+    /// Shows or changes the replication factor. The answer is a [`Reply::Report`] with the factor as a decimal number.
     ReplicationFactor {
         /// The new factor; `None` changes nothing.
         set: Option<u32>,
         /// The operator accepts that copies are deleted.
         fewer_replicas: bool,
     },
-    /// Drains a node. Unlike [`ClusterChange::Drain`], it is refused if it would cost copies without consent. Needs feature
-    /// level 4.
-    DrainNode {
-        /// The node to empty.
-        node: NodeId,
-        /// The operator accepts that copies are deleted.
-        fewer_replicas: bool,
-    },
-    /// Reports the partitions that have lost their majority, or begins their recovery. The answer is a [`Reply::Report`]. Nodes
-    /// answer it if they know feature level 5.
+    /// Reports the partitions that have lost their majority, or begins their recovery. The answer is a [`Reply::Report`].
     RecoverPartitions {
         /// The partitions of the report that the operator has agreed to. If it is empty, nothing changes.
         partitions: Vec<PartitionId>,
@@ -135,10 +122,10 @@ pub enum Request {
         lost: Vec<NodeId>,
     },
     /// Searches the audit logs of all nodes. It has the query string of `GET /hub/audit`, and the answer is a [`Reply::Report`] with that
-    /// route's response. Nodes answer it if they know feature level 5.
+    /// route's response.
     SearchAuditLog(String),
     /// Reads or replaces the hub setting `access`, whose IP rules can block every request over HTTPS. The answer is a
-    /// [`Reply::Report`] with its `version` and `value`. Nodes answer it if they know feature level 5.
+    /// [`Reply::Report`] with its `version` and `value`.
     AccessSetting {
         /// The new value as JSON; `None` changes nothing.
         set: Option<String>,
@@ -234,10 +221,12 @@ impl Request {
             Request::Claim { .. } => "claim",
             Request::Checkpoint { .. } => "checkpoint",
             Request::CheckpointRead { .. } => "checkpoint_read",
+            Request::Change(ClusterChange::Drain { .. }) => "drain_node",
+            Request::Change(ClusterChange::Maintenance { .. } | ClusterChange::UnpinLeaders) => {
+                "change leaders"
+            }
             Request::Change(_) => "change",
-            Request::ChangeLeaders(_) => "change leaders",
             Request::ReplicationFactor { .. } => "replication_factor",
-            Request::DrainNode { .. } => "drain_node",
             Request::RecoverPartitions { .. } => "recover_partitions",
             Request::SearchAuditLog(_) => "search_audit_log",
             Request::AccessSetting { .. } => "access_setting",
@@ -295,13 +284,9 @@ impl Request {
             Request::CheckpointRead { partition, group } => {
                 WireRequest::CheckpointRead(proto::CheckpointRef { partition: partition.0, group })
             }
-            Request::Change(change) => WireRequest::Change(change.into()),
-            Request::ChangeLeaders(change) => WireRequest::ChangeLeaders(change.into()),
+            Request::Change(change) => change.into(),
             Request::ReplicationFactor { set, fewer_replicas } => {
                 WireRequest::ReplicationFactor(proto::ReplicationFactor { set, fewer_replicas })
-            }
-            Request::DrainNode { node, fewer_replicas } => {
-                WireRequest::DrainNode(proto::DrainNode { node: node.0, fewer_replicas })
             }
             Request::CreateJoinToken { valid_for, uses } => {
                 WireRequest::CreateJoinToken(proto::CreateJoinToken { valid_for_ms: millis(valid_for), uses })
@@ -371,13 +356,14 @@ impl Request {
                 group: name(w.group, "group name")?,
             },
             WireRequest::Change(w) => Request::Change(change(w)?),
-            WireRequest::ChangeLeaders(w) => Request::ChangeLeaders(leader_change(w)?),
+            WireRequest::ChangeLeaders(w) => Request::Change(leader_change(w)?),
             WireRequest::ReplicationFactor(w) => {
                 Request::ReplicationFactor { set: w.set, fewer_replicas: w.fewer_replicas }
             }
-            WireRequest::DrainNode(w) => {
-                Request::DrainNode { node: NodeId(w.node), fewer_replicas: w.fewer_replicas }
-            }
+            WireRequest::DrainNode(w) => Request::Change(ClusterChange::Drain {
+                node: NodeId(w.node),
+                fewer_replicas: w.fewer_replicas,
+            }),
             WireRequest::CreateJoinToken(w) => {
                 Request::CreateJoinToken { valid_for: Duration::from_millis(w.valid_for_ms), uses: w.uses }
             }
@@ -517,7 +503,7 @@ mod tests {
             Request::Claim { partition, group: group.clone(), member, epoch: 5 },
             Request::Checkpoint { partition, group: group.clone(), epoch: 5, next: Offset(100) },
             Request::CheckpointRead { partition, group },
-            Request::Change(ClusterChange::Drain(NodeId(1))),
+            Request::Change(ClusterChange::Drain { node: NodeId(1), fewer_replicas: false }),
             Request::Change(ClusterChange::Undrain(NodeId(1))),
             Request::Change(ClusterChange::Remove { node: NodeId(1), force: true }),
             Request::Change(ClusterChange::Replace { old: NodeId(1), new: NodeId(2) }),
@@ -526,9 +512,9 @@ mod tests {
             Request::Change(ClusterChange::MoveRate(1 << 33)),
             Request::Change(ClusterChange::FinishUpgrade),
             Request::Change(ClusterChange::Resume),
-            Request::ChangeLeaders(LeaderChange::Maintenance { node: NodeId(2), is_on: true }),
-            Request::ChangeLeaders(LeaderChange::Maintenance { node: NodeId(2), is_on: false }),
-            Request::ChangeLeaders(LeaderChange::Unpin),
+            Request::Change(ClusterChange::Maintenance { node: NodeId(2), is_on: true }),
+            Request::Change(ClusterChange::Maintenance { node: NodeId(2), is_on: false }),
+            Request::Change(ClusterChange::UnpinLeaders),
             Request::Change(ClusterChange::Expel(NodeId(1))),
             Request::Change(ClusterChange::RevokeCertificate("4a0b".into())),
             Request::Change(ClusterChange::BackupMade { took: Duration::from_secs(3), warn_after: None }),
@@ -547,7 +533,7 @@ mod tests {
             Request::Change(ClusterChange::RenewAuthority(RenewalStep::Finish)),
             Request::ReplicationFactor { set: Some(1), fewer_replicas: true },
             Request::ReplicationFactor { set: None, fewer_replicas: false },
-            Request::DrainNode { node: NodeId(2), fewer_replicas: true },
+            Request::Change(ClusterChange::Drain { node: NodeId(2), fewer_replicas: true }),
             Request::CreateJoinToken { valid_for: Duration::from_secs(60), uses: 3 },
             Request::RecoverPartitions { partitions: vec![partition], lost: vec![NodeId(2), NodeId(4)] },
             Request::SearchAuditLog("{}".into()),
@@ -560,7 +546,6 @@ mod tests {
             Request::Report(Report::Readiness),
             Request::Report(Report::ClusterKey),
             Request::Report(Report::Replicas { round: 5 }),
-            Request::Report(Report::Audit { since: TimestampMs(7), lines_max: 100 }),
             Request::Certify(CertifyRequest {
                 csr_pem: "csr".into(),
                 name: "line-4".into(),
@@ -686,6 +671,15 @@ mod tests {
             let back = Reply::from_wire(proto::Answer::decode(&bytes[..]).unwrap()).unwrap();
             assert_eq!(back, reply);
         }
+    }
+
+    #[test]
+    fn a_drain_without_the_consent_field_may_delete_copies() {
+        let change = proto::Change { change: Some(proto::change::Change::Drain(2)) };
+        assert_eq!(
+            Request::from_wire(proto::Call { request: Some(WireRequest::Change(change)) }),
+            Ok(Request::Change(ClusterChange::Drain { node: NodeId(2), fewer_replicas: true }))
+        );
     }
 
     /// Names of requests are distinct, as metric labels need.

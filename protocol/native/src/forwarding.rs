@@ -1,8 +1,7 @@
 //! How a client asks for a connection to a node that it can't reach itself.
 //!
 //! The body of the hello frame is empty, or holds the id of the wanted node (8 bytes, little endian). The node that
-//! receives it forwards the connection, and answers the hello with the wanted id. Release 0.2.0 ignores the body and
-//! answers with its own id, so the client always learns which node it has reached.
+//! receives it forwards the connection, and answers the hello with the wanted id.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use fleetline_types::NodeId;

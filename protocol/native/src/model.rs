@@ -161,7 +161,7 @@ pub struct Metadata {
     pub control_leader: Option<NodeId>,
     /// The responding node's release, and the progress of the cluster's upgrade.
     pub release: Release,
-    /// The retention of each partition's stream, in milliseconds and bytes. Release 0.1.0 does not report it.
+    /// The retention of each partition's stream, in milliseconds and bytes.
     pub retention: Option<(u64, u64)>,
     /// Increases with each recovery from a lost majority and each restore from a backup. Earlier entries may be gone,
     /// and their indexes may have been reused.
@@ -200,7 +200,7 @@ pub struct ArchivePiece {
     pub is_last: bool,
 }
 
-/// A node's release and feature levels. All fields are empty from release 0.1.0, which does not report them.
+/// A node's release and feature levels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Release {
     /// The asked node's version.
@@ -215,7 +215,12 @@ pub struct Release {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterChange {
     /// Move all replicas and leaders off the node, take no new ones.
-    Drain(NodeId),
+    Drain {
+        /// The node to empty.
+        node: NodeId,
+        /// The operator accepts that copies are deleted. Otherwise a drain that would cost copies is refused.
+        fewer_replicas: bool,
+    },
     /// End a drain that was begun.
     Undrain(NodeId),
     /// Forget a drained (or, with `force`, a lost) node.
@@ -268,19 +273,13 @@ pub enum ClusterChange {
         /// For how long, unless it is renewed; zero gives it back.
         valid_for: Duration,
     },
-    /// Record that a backup has succeeded. Needs feature level 3.
+    /// Record that a backup has succeeded.
     BackupMade {
         /// How long ago the backup began.
         took: Duration,
         /// The age from which the last backup is a health issue. Zero: never. `None`: the limit stays as it is.
         warn_after: Option<Duration>,
     },
-}
-
-/// A change of which nodes may lead. Nodes that support feature level 4 know it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum LeaderChange {
     /// Begins or ends a node's maintenance. In maintenance, it keeps its replicas but leads only if no other node can.
     Maintenance {
         /// The node.
@@ -289,7 +288,7 @@ pub enum LeaderChange {
         is_on: bool,
     },
     /// Lets balancing move the leaders that [`ClusterChange::TransferLeader`] has pinned.
-    Unpin,
+    UnpinLeaders,
 }
 
 /// A step of the cluster CA's rotation. Clients learn the new CA between the steps.
@@ -317,13 +316,6 @@ pub enum Report {
     JoinTokens,
     /// The progress of the cluster CA's rotation.
     Authority,
-    /// The asked node's audit log.
-    Audit {
-        /// From this time on.
-        since: TimestampMs,
-        /// The newest lines, at the most.
-        lines_max: u32,
-    },
     /// The health issues that the responding node sees (`fleetline-health`).
     Findings,
     /// Replicas that the asked node is filling.
@@ -334,15 +326,14 @@ pub enum Report {
         /// Any number; 0 asks for nothing new.
         round: u64,
     },
-    /// How often the asked node has started (`starts`), and why it isn't ready (`notReady`, null when it is ready).
-    /// Nodes answer this if they know feature level 3. Releases after 0.3.0 add the hub's time (`timeMs`).
+    /// How often the asked node has started (`starts`), why it isn't ready (`notReady`, null when it is ready), and the
+    /// hub's time (`timeMs`).
     Readiness,
     /// The certificate and private key of the CA that currently signs, in the format of `cluster_key`.
     ClusterKey,
     /// The id that the hub drew when it was founded; empty if that was below feature level 3.
     Origin,
-    /// The named streams, in the form of [`crate::stream_catalog`]. Every client may ask for this report. Nodes answer
-    /// it if they know feature level 3.
+    /// The named streams, in the form of [`crate::stream_catalog`]. Every client may ask for this report.
     Streams,
 }
 

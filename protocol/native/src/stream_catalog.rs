@@ -6,7 +6,7 @@
 
 use fleetline_types::streams::StreamCatalog;
 
-/// The report for a catalog. It leaves out the Kafka configs, which no client needs and released clients can't read.
+/// The report for a catalog. It leaves out the Kafka configs, which no client needs.
 pub fn to_report(catalog: &StreamCatalog) -> String {
     let encoded = catalog.clone().without_configs().encode();
     let hex = encoded.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();

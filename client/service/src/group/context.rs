@@ -1,6 +1,5 @@
 //! The state that the application's handle and all tasks of one member share, and the calls that several of them make.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -36,8 +35,6 @@ pub(super) struct Context {
     pub turns: Arc<Semaphore>,
     /// Limits the claims that are under way.
     pub claims: Semaphore,
-    /// The group had started before this member joined, or this member has stored a start marker. See `start`.
-    pub may_have_marker: AtomicBool,
     /// The time that a start marker would have. Set when a join at `Latest` succeeds. See `start`.
     pub joined_at: OnceLock<TimestampMs>,
 }
@@ -58,7 +55,6 @@ impl Context {
             ownership: Ownership::default(),
             turns,
             claims: Semaphore::new(CLAIMS),
-            may_have_marker: AtomicBool::new(false),
             joined_at: OnceLock::new(),
         }
     }

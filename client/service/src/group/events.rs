@@ -8,7 +8,7 @@ use crate::error::ClientError;
 
 /// An event that a group member receives.
 #[derive(Debug)]
-#[allow(clippy::exhaustive_enums, reason = "released")]
+#[allow(clippy::exhaustive_enums, reason = "applications match all its variants")]
 pub enum GroupEvent {
     /// The member owns the partition from now on; reading begins at `next` (`None`: no checkpoint
     /// yet, so where the options say).
@@ -40,7 +40,7 @@ pub enum GroupEvent {
 
 /// Why a member cannot continue, or why a checkpoint was not stored.
 #[derive(Debug, Error)]
-#[allow(clippy::exhaustive_enums, reason = "released")]
+#[allow(clippy::exhaustive_enums, reason = "applications match all its variants")]
 pub enum GroupError {
     /// The member does not own the partition.
     #[error("{0} is not owned by this member")]

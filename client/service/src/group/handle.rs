@@ -44,18 +44,6 @@ impl GroupHandle {
         self.context.ownership.mark(self.context.scope.resolve(partition), None, next)
     }
 
-    /// Like [`GroupHandle::mark`], but it only logs an ignored mark.
-    #[deprecated(since = "0.5.0", note = "use `mark`, which reports an ignored mark")]
-    pub fn mark_processed(&self, partition: PartitionId, next: Offset) {
-        self.mark_or_log(partition, next);
-    }
-
-    pub(super) fn mark_or_log(&self, partition: PartitionId, next: Offset) {
-        if let Err(error) = self.mark(partition, next) {
-            tracing::warn!(group = self.context.group, %error, "a mark was ignored, so its records will be read again");
-        }
-    }
-
     /// Stops the batches of a partition at once, and keeps the partition and the batches that were read ahead. Go on waiting for events, or the member exceeds
     /// its [`handler_timeout`](crate::MemberOptions::handler_timeout).
     ///

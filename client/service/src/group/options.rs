@@ -8,7 +8,7 @@ use crate::consumer::ConsumerOptions;
 
 /// How a member of a group behaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_structs, reason = "released")]
+#[allow(clippy::exhaustive_structs, reason = "applications build or destructure it")]
 pub struct GroupOptions {
     /// How long the member may be silent before its partitions go to others. Default 10 s. Less
     /// finds dead members sooner, more forgives pauses.

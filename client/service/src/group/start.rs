@@ -9,7 +9,6 @@
 //! A restore of an older backup removes checkpoints and markers while members run. So each member also remembers when it joined.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use fleetline_native::model::{CheckpointInfo, ReadFrom};
@@ -22,14 +21,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::context::{CLAIMS, Context};
 use crate::cluster::expect_reply;
 use crate::error::ClientError;
-
-/// Notes whether the group has started earlier. Call it before the member joins and stores checkpoints itself.
-pub(super) async fn note_earlier_start(context: &Context) -> Result<(), ClientError> {
-    let coordinator = context.cluster.coordinator(&context.coordinated);
-    let found = checkpoint(context, coordinator, &context.group).await?;
-    context.may_have_marker.store(found.next.is_some(), Ordering::Relaxed);
-    Ok(())
-}
 
 /// Waits for up to `request_timeout`. `MemberOptions::require_start` decides what happens if a start is still missing.
 pub(super) async fn settle(context: &Context) -> Result<(), ClientError> {
@@ -52,7 +43,7 @@ async fn store_starts(context: &Context) -> Result<(), ClientError> {
     if timeout(context.cluster.options.request_timeout, stored).await.unwrap_or(false) {
         return Ok(());
     }
-    // A member of client 0.3.0 can own a partition without a start for as long as it runs. That must not stop a deployment.
+    // Another member can own a partition without a start until its session expires. That must not stop a deployment.
     if context.options.require_start && (context.ownership.has_failed() || !unclaimed.is_empty()) {
         let cause = last_error.map_or(String::new(), |error| format!(": {error}"));
         let partition = unclaimed.first().map_or(0, |partition| partition.index());
@@ -61,9 +52,7 @@ async fn store_starts(context: &Context) -> Result<(), ClientError> {
         let late = ClientError::Unreachable { what: "joining", reason };
         return Err(context.ownership.take_failure().unwrap_or(late));
     }
-    store_marker(context).await?;
-    context.may_have_marker.store(true, Ordering::Relaxed);
-    Ok(())
+    store_marker(context).await
 }
 
 async fn store_marker(context: &Context) -> Result<(), ClientError> {
@@ -80,8 +69,8 @@ async fn store_marker(context: &Context) -> Result<(), ClientError> {
     match context.call(partition, claim).await {
         // An earlier marker fences this one, and stays valid.
         Ok(_) | Err(ClientError::Hub(HubError::Fenced { .. })) => Ok(()),
-        // The group's name is too long for a marker, or a node of release 0.3.0 limits the certificate to the plain name.
-        Err(ClientError::Hub(error @ (HubError::Invalid(_) | HubError::Forbidden(_)))) => {
+        // The group's name is too long for a marker.
+        Err(ClientError::Hub(error @ HubError::Invalid(_))) => {
             let reason =
                 format!("a partition has no start yet, and the time of the join can't be stored: {error}");
             Err(ClientError::Unreachable { what: "joining", reason })
@@ -107,17 +96,11 @@ pub(super) async fn position(
         Ok(marker) if marker.member.0 > 0 => {
             first_since(context, partition, TimestampMs(marker.member.0)).await?
         }
-        // A node of release 0.3.0 hides the marker from a certificate that is limited to the group.
-        Err(ClientError::Hub(HubError::Forbidden(_))) if context.may_have_marker.load(Ordering::Relaxed) => {
-            Offset(0)
-        }
         // A name that is too long has no marker.
-        Ok(_) | Err(ClientError::Hub(HubError::Invalid(_) | HubError::Forbidden(_))) => {
-            match context.joined_at.get().copied() {
-                Some(time) => first_since(context, partition, time).await?,
-                None => end,
-            }
-        }
+        Ok(_) | Err(ClientError::Hub(HubError::Invalid(_))) => match context.joined_at.get().copied() {
+            Some(time) => first_since(context, partition, time).await?,
+            None => end,
+        },
         Err(error) => return Err(error),
     };
     Ok(ReadFrom::Offset(offset.min(end)))

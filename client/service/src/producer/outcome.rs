@@ -13,7 +13,7 @@ use crate::error::SendError;
 
 /// The position of a stored record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[allow(clippy::exhaustive_structs, reason = "released")]
+#[allow(clippy::exhaustive_structs, reason = "applications build or destructure it")]
 pub struct Position {
     /// The partition.
     pub partition: PartitionId,
@@ -23,7 +23,7 @@ pub struct Position {
 
 /// The positions of consecutive records of one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_structs, reason = "released")]
+#[allow(clippy::exhaustive_structs, reason = "applications build or destructure it")]
 pub struct Positions {
     /// The partition.
     pub partition: PartitionId,

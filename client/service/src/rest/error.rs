@@ -166,7 +166,6 @@ impl ErrorResponse {
     }
 
     /// Whether the hub has given this cause.
-    #[doc(hidden)]
     pub fn has_cause(&self, cause: Cause) -> bool {
         cause.is_of_response(self.cause.as_deref(), &self.message)
     }

@@ -56,7 +56,7 @@ pub struct Message {
 pub struct QueuedMessage {
     /// The message ID.
     pub message_id: String,
-    /// When it expires. That is earlier than requested if the hub has shortened its lifetime. Hubs before 0.5.0 don't report it.
+    /// When it expires. That is earlier than requested if the hub has shortened its lifetime.
     pub expiry: Option<TimestampMs>,
 }
 

@@ -50,10 +50,8 @@ pub struct RestOptions {
     /// The header `User-Agent`.
     pub user_agent: String,
     /// Opens a connection to a node in this process, instead of a TLS connection.
-    #[doc(hidden)]
     pub in_process: Option<Arc<dyn Fn() -> DuplexStream + Send + Sync>>,
     /// Called when no address answers. If it returns `true`, a node has started meanwhile.
-    #[doc(hidden)]
     pub wait_for_start: Option<Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>>,
 }
 
@@ -177,7 +175,6 @@ impl Credential {
 }
 
 /// The CA certificates in a PEM text.
-#[doc(hidden)]
 pub fn parse_authorities(pem: &str) -> Result<RootCertStore, RestError> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
@@ -187,7 +184,6 @@ pub fn parse_authorities(pem: &str) -> Result<RootCertStore, RestError> {
 }
 
 /// A TLS configuration that trusts these CAs.
-#[doc(hidden)]
 pub fn tls_config(roots: RootCertStore) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(fleetline_crypto::provider()))
         .with_safe_default_protocol_versions()
@@ -196,7 +192,6 @@ pub fn tls_config(roots: RootCertStore) -> Arc<ClientConfig> {
 }
 
 /// Splits `host[:port]`. An IPv6 address is written in brackets, which are kept.
-#[doc(hidden)]
 pub fn split_port(text: &str) -> Result<(String, Option<u16>), RestError> {
     let wrong = || invalid(format!("{text:?} is not HOST or HOST:PORT"));
     match text.rsplit_once(':') {

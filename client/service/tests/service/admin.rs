@@ -44,11 +44,14 @@ async fn an_admin_looks_and_changes() {
         counts.push(node.partitions.unwrap().len());
     }
     assert_eq!(counts, [4, 0], "the first node leads all");
-    admin.change(ClusterChange::Drain(NodeId(2))).await.unwrap();
+    admin.change(ClusterChange::Drain { node: NodeId(2), fewer_replicas: false }).await.unwrap();
     let transfer = ClusterChange::TransferLeader { partition: PartitionId(1), to: NodeId(2) };
     admin.change(transfer.clone()).await.unwrap();
-    assert_eq!(nodes.store.changes(), [ClusterChange::Drain(NodeId(2)), transfer]);
-    assert_eq!(admin.create_join_token(Duration::from_secs(60)).await.unwrap(), "token");
+    assert_eq!(
+        nodes.store.changes(),
+        [ClusterChange::Drain { node: NodeId(2), fewer_replicas: false }, transfer]
+    );
+    assert_eq!(admin.create_join_token(Duration::from_secs(60), 0).await.unwrap(), "token");
 }
 
 #[tokio::test]
@@ -63,23 +66,16 @@ async fn another_node_does_not_answer_for_a_node() {
     assert!(error.contains("node 1 answers in place of node 2"), "{error}");
 }
 
-/// A node of an earlier release would close the connection on the newer request.
-#[tokio::test]
-async fn a_drain_below_level_4_is_the_released_request() {
-    let nodes = Nodes::start(2, 1);
-    let client = Client::connect(nodes.options(Some(&nodes.authority.admin))).await.unwrap();
-    fleetline_client::PlacementAdmin::new(&client.admin()).drain(NodeId(2), false).await.unwrap();
-    assert_eq!(nodes.store.changes(), [ClusterChange::Drain(NodeId(2))]);
-}
-
 /// A client may not do an admin's work; a caller without identity may only join, and only with a
 /// good token.
 #[tokio::test]
 async fn access_is_checked() {
     let nodes = Nodes::start(1, 1);
     let admin = nodes.client().await.admin();
-    assert!(is_forbidden(admin.change(ClusterChange::Drain(NodeId(1))).await));
-    assert!(is_forbidden(admin.create_join_token(Duration::from_secs(60)).await));
+    assert!(is_forbidden(
+        admin.change(ClusterChange::Drain { node: NodeId(1), fewer_replicas: false }).await
+    ));
+    assert!(is_forbidden(admin.create_join_token(Duration::from_secs(60), 0).await));
     assert!(admin.partitions().await.unwrap().remove(0).partitions.is_err());
     assert!(nodes.store.changes().is_empty());
     let stranger = nodes.authority.stranger();

@@ -84,7 +84,7 @@ struct State {
     members: u64,
     changes: Vec<ClusterChange>,
     claim_refusal: Option<HubError>,
-    hides_markers: bool,
+    refuses_markers: bool,
     /// The partitions whose claims wait, and whether a claim has arrived.
     held_claims: BTreeMap<PartitionId, bool>,
 }
@@ -138,7 +138,7 @@ impl Store {
             members: 0,
             changes: Vec::new(),
             claim_refusal: None,
-            hides_markers: false,
+            refuses_markers: false,
             held_claims: BTreeMap::new(),
         };
         Arc::new(Store { state: Mutex::new(state), changed: watch::channel(0).0 })
@@ -227,9 +227,9 @@ impl Store {
         self.state.lock().claim_refusal = refusal;
     }
 
-    /// From now on, start markers are forbidden, as on a node of release 0.3.0 for a certificate that is limited to a group.
-    pub fn hide_markers(&self) {
-        self.state.lock().hides_markers = true;
+    /// From now on, start markers are invalid, as for a group whose name is too long.
+    pub fn refuse_markers(&self) {
+        self.state.lock().refuses_markers = true;
     }
 
     /// From now on, the claims of exactly these partitions get no answer and have no effect.
@@ -563,9 +563,9 @@ impl Hub for FakeNode {
             Request::GroupDescribe { group } => Reply::Group(self.group_describe(&group).await?),
             Request::GroupList(partition) => Reply::GroupNames(self.group_list(partition).await?),
             Request::Claim { group, .. } | Request::CheckpointRead { group, .. }
-                if group.starts_with("$start/") && self.store.state.lock().hides_markers =>
+                if group.starts_with("$start/") && self.store.state.lock().refuses_markers =>
             {
-                return Err(HubError::Forbidden(group));
+                return Err(HubError::Invalid(group));
             }
             Request::Claim { partition, group, member, epoch } => {
                 Reply::Checkpoint(self.claim(partition, &group, member, epoch).await?)
@@ -584,7 +584,6 @@ impl Hub for FakeNode {
             Request::ReplicationFactor { set, .. } => Reply::Report(set.unwrap_or(3).to_string()),
             Request::CreateJoinToken { .. } => Reply::Token("token".into()),
             Request::Join(request) => Reply::Joined(self.join(request).await?),
-            Request::ChangeLeaders(_) | Request::DrainNode { .. } => Reply::Done,
             Request::SearchAuditLog(_)
             | Request::AccessSetting { .. }
             | Request::RecoverPartitions { .. } => Reply::Report("{}".to_owned()),

@@ -129,7 +129,6 @@ async fn an_idle_producer_learns_of_a_new_node() {
     send_numbers(&producer, "d", 1..2).await;
 }
 
-/// Nodes up to release 0.3.0 grant a fixed number of streams on each connection.
 #[tokio::test]
 async fn more_partitions_than_a_connection_has_streams() {
     const PARTITIONS: u32 = 40;

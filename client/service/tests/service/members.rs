@@ -171,18 +171,10 @@ async fn a_partition_without_new_records_has_no_gap_after_a_late_start() {
 }
 
 #[tokio::test]
-async fn a_successor_that_may_not_read_the_late_start_skips_nothing() {
-    let (nodes, down) = after_a_late_start().await;
-    nodes.store.fill(down, 2, 1);
-    nodes.store.hide_markers();
-    assert_eq!(start_of_successor(&nodes, down).await, Some(Offset(0)));
-}
-
-#[tokio::test]
-async fn a_new_group_that_may_not_read_markers_starts_at_the_end() {
+async fn a_new_group_that_can_have_no_marker_starts_at_the_end() {
     let nodes = Nodes::start(1, 1);
     nodes.store.fill(P0, 3, 1);
-    nodes.store.hide_markers();
+    nodes.store.refuse_markers();
     assert_eq!(start_of_successor(&nodes, P0).await, Some(Offset(3)));
 }
 
@@ -190,7 +182,7 @@ async fn a_new_group_that_may_not_read_markers_starts_at_the_end() {
 async fn a_join_fails_if_its_late_start_cannot_be_stored() {
     let nodes = Nodes::start(1, 2);
     nodes.store.hold_claims([other_partition()]);
-    nodes.store.hide_markers();
+    nodes.store.refuse_markers();
     let options = MemberOptions { require_start: false, ..from_the_end() };
     let Err(error) = join_impatiently(&nodes, options).await else { panic!("the member has joined") };
     assert!(error.to_string().contains("can't be stored"), "{error}");
@@ -200,7 +192,7 @@ async fn a_join_fails_if_its_late_start_cannot_be_stored() {
 async fn a_member_joins_beside_an_owner_that_stores_no_start() {
     let nodes = Nodes::start(1, 1);
     let node = FakeNode { node: NodeId(1), store: nodes.store.clone() };
-    let old = Hub::group_join(&node, "readers", None, "0.3.0", NEVER).await.unwrap();
+    let old = Hub::group_join(&node, "readers", None, "stalled", NEVER).await.unwrap();
     Hub::claim(&node, P0, "readers", old.member, old.owned[0].1).await.unwrap();
     let mut new = join_impatiently(&nodes, from_the_end()).await.unwrap();
     nodes.store.follow_clock(P0);

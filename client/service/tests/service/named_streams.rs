@@ -73,7 +73,6 @@ async fn a_scoped_client_produces_and_consumes_on_its_stream() {
     let nodes = Nodes::in_front_of(unlisted(hub.node(1)));
     let client = nodes.client().await;
     assert!(matches!(client.stream("alarms").await, Err(ClientError::Hub(HubError::NotFound(_)))));
-    hub.raise_level(3);
     let stream =
         named_streams::create(hub.node(1).as_ref(), "Alarms", 4, StreamRetention::default()).await.unwrap();
     let alarms = client.stream("alarms").await.unwrap();
@@ -108,7 +107,6 @@ async fn a_scoped_client_produces_and_consumes_on_its_stream() {
 #[tokio::test]
 async fn a_consumer_whose_calls_are_always_cancelled_opens_its_stream() {
     let hub = MemoryHub::new(MemoryOptions::default());
-    hub.raise_level(4);
     hub.create_stream("alarms", 1);
     let nodes = Nodes::in_front_of(unlisted(hub.node(1)));
     let alarms = nodes.client().await.stream("alarms").await.unwrap();
@@ -125,7 +123,6 @@ async fn a_consumer_whose_calls_are_always_cancelled_opens_its_stream() {
 #[tokio::test]
 async fn a_consumer_passes_the_unused_offsets_of_a_compacted_stream() {
     let hub = MemoryHub::new(MemoryOptions::default());
-    hub.raise_level(4);
     let partition = hub.create_stream("table", 1).partition(0).unwrap();
     let nodes = Nodes::in_front_of(unlisted(hub.node(1)));
     let client = nodes.client().await;
@@ -149,7 +146,6 @@ async fn a_consumer_passes_the_unused_offsets_of_a_compacted_stream() {
 #[tokio::test]
 async fn a_hub_that_was_never_restored_is_asked_for_its_catalog_only_at_the_lookup() {
     let hub = MemoryHub::new(MemoryOptions::default());
-    hub.raise_level(3);
     named_streams::create(hub.node(1).as_ref(), "alarms", 1, StreamRetention::default()).await.unwrap();
     let node = unlisted(hub.node(1));
     let nodes = Nodes::in_front_of(node.clone());
@@ -165,7 +161,6 @@ pub fn restored(time: u64) -> Arc<dyn Hub> {
     catalog.begin_origin(time);
     catalog.add("weather", 1, StreamRetention::default()).unwrap();
     let hub = MemoryHub::new(MemoryOptions::default());
-    hub.raise_level(4);
     hub.put(CATALOG_SETTING, catalog.encode());
     unlisted(hub.node(1))
 }

@@ -142,8 +142,6 @@ pub struct Nodes {
     pub authority: Authority,
     pub nodes: Vec<Node>,
     pub directory: Arc<Directory>,
-    /// Whether nodes that start from now on forward connections. Those of release 0.2.0 don't.
-    pub forwards: bool,
     /// The limit of nodes that start from now on.
     pub streams_per_connection: u32,
     /// The idle timeout of nodes that start from now on.
@@ -161,7 +159,6 @@ impl Nodes {
             authority: Authority::new(),
             nodes: Vec::new(),
             directory: Arc::default(),
-            forwards: true,
             streams_per_connection: QuicLimits::default().streams_per_connection,
             idle_timeout: QuicLimits::default().idle_timeout,
             expiry: None,
@@ -209,7 +206,7 @@ impl Nodes {
         let forwarding = Forwarding { tls, members: self.directory.clone() };
         let front = {
             let _inside = runtime.enter();
-            QuicFront::start_with(options, hub, Arc::new(known), self.forwards.then_some(forwarding)).unwrap()
+            QuicFront::start(options, hub, Arc::new(known), Some(forwarding)).unwrap()
         };
         let address = front.local_addr();
         self.directory.addresses.lock().insert(id, address);

@@ -103,24 +103,13 @@ async fn calls_continue_when_the_load_balancer_moves_their_flows() {
 #[tokio::test]
 async fn a_client_does_not_gain_the_permissions_of_the_forwarding_node() {
     let nodes = Nodes::start(2, 1);
-    let drain = ClusterChange::Drain(NodeId(2));
+    let drain = ClusterChange::Drain { node: NodeId(2), fewer_replicas: false };
     let client = outside(&nodes, &[2], &nodes.authority.client).await;
     let refused = client.admin().change(drain.clone()).await;
     assert!(matches!(refused, Err(ClientError::Hub(HubError::Forbidden(_)))), "{refused:?}");
     assert_ne!(nodes.directory.lookups.load(Ordering::Relaxed), 0);
     outside(&nodes, &[2], &nodes.authority.admin).await.admin().change(drain.clone()).await.unwrap();
     assert_eq!(nodes.store.changes(), [drain]);
-}
-
-#[tokio::test]
-async fn each_node_answers_for_itself_during_an_upgrade() {
-    let mut nodes = Nodes::start(2, 4);
-    nodes.forwards = false;
-    nodes.launch(NodeId(3), "127.0.0.1:0".parse().unwrap());
-    let admin = outside(&nodes, &[3, 3, 2], &nodes.authority.admin).await.admin();
-    let reports = admin.partitions().await.unwrap();
-    let led: Vec<usize> = reports.into_iter().map(|node| node.partitions.unwrap().len()).collect();
-    assert_eq!(led, [4, 0, 0]);
 }
 
 /// The leader returns at another address while its advertised address stays the same, as with a cached answer from DNS.

@@ -198,7 +198,7 @@ async fn a_connection_ends_when_its_certificate_expires() {
     assert_eq!(close_code(&connection).await, Some(CloseCode::AccessChanged));
 }
 
-/// Clients up to release 0.3.0 need one stream for each partition on a single connection.
+/// A producer and a consumer each need one stream for each partition.
 #[tokio::test]
 async fn streams_are_granted_as_they_are_needed() {
     let nodes = Nodes::start(1, 1);
@@ -213,7 +213,7 @@ async fn streams_are_granted_as_they_are_needed() {
     }
 }
 
-/// Clients up to release 0.3.0 send such batches. The error follows the answers to the earlier batches.
+/// The error follows the answers to the earlier batches.
 #[tokio::test]
 async fn an_oversized_batch_is_refused_and_leaves_the_connection_open() {
     let nodes = Nodes::start(1, 1);

@@ -10,10 +10,11 @@ use crate::error::ProtocolError;
 use crate::limits::NAME_BYTES_MAX;
 use crate::model::{
     Appended, ArchivePiece, ArchiveRequest, CertifyRequest, CheckpointInfo, ClusterChange, GroupAssignment,
-    GroupDescription, JoinReply, JoinRequest, LeaderChange, Metadata, NodeInfo, PartitionInfo, ReadFrom,
-    Release, RenewalStep, Report,
+    GroupDescription, JoinReply, JoinRequest, Metadata, NodeInfo, PartitionInfo, ReadFrom, Release,
+    RenewalStep, Report,
 };
 use crate::proto;
+use crate::proto::call::Request as WireRequest;
 use crate::proto::change::Change as WireChange;
 use crate::proto::leader_change::Change as WireLeaderChange;
 use crate::proto::read_from::Place;
@@ -90,7 +91,7 @@ pub(super) fn name(name: String, what: &'static str) -> Result<String, ProtocolE
 
 pub(super) fn change(wire: proto::Change) -> Result<ClusterChange, ProtocolError> {
     Ok(match wire.change.ok_or(ProtocolError::Missing { what: "change" })? {
-        WireChange::Drain(node) => ClusterChange::Drain(NodeId(node)),
+        WireChange::Drain(node) => ClusterChange::Drain { node: NodeId(node), fewer_replicas: true },
         WireChange::Undrain(node) => ClusterChange::Undrain(NodeId(node)),
         WireChange::Remove(w) => ClusterChange::Remove { node: NodeId(w.node), force: w.force },
         WireChange::Replace(w) => ClusterChange::Replace { old: NodeId(w.old), new: NodeId(w.new) },
@@ -121,24 +122,13 @@ pub(super) fn change(wire: proto::Change) -> Result<ClusterChange, ProtocolError
     })
 }
 
-pub(super) fn leader_change(wire: proto::LeaderChange) -> Result<LeaderChange, ProtocolError> {
-    let maintenance = |node, is_on| LeaderChange::Maintenance { node: NodeId(node), is_on };
+pub(super) fn leader_change(wire: proto::LeaderChange) -> Result<ClusterChange, ProtocolError> {
+    let maintenance = |node, is_on| ClusterChange::Maintenance { node: NodeId(node), is_on };
     Ok(match wire.change.ok_or(ProtocolError::Missing { what: "change" })? {
         WireLeaderChange::BeginMaintenance(node) => maintenance(node, true),
         WireLeaderChange::EndMaintenance(node) => maintenance(node, false),
-        WireLeaderChange::Unpin(_) => LeaderChange::Unpin,
+        WireLeaderChange::Unpin(_) => ClusterChange::UnpinLeaders,
     })
-}
-
-impl From<LeaderChange> for proto::LeaderChange {
-    fn from(change: LeaderChange) -> proto::LeaderChange {
-        let change = match change {
-            LeaderChange::Maintenance { node, is_on: true } => WireLeaderChange::BeginMaintenance(node.0),
-            LeaderChange::Maintenance { node, is_on: false } => WireLeaderChange::EndMaintenance(node.0),
-            LeaderChange::Unpin => WireLeaderChange::Unpin(proto::leader_change::Unpin {}),
-        };
-        proto::LeaderChange { change: Some(change) }
-    }
 }
 
 pub(super) fn report(wire: proto::Report) -> Result<Report, ProtocolError> {
@@ -148,7 +138,6 @@ pub(super) fn report(wire: proto::Report) -> Result<Report, ProtocolError> {
         WireReport::Origin(_) => Report::Origin,
         WireReport::Streams(_) => Report::Streams,
         WireReport::Authority(_) => Report::Authority,
-        WireReport::Audit(w) => Report::Audit { since: TimestampMs(w.since_ms), lines_max: w.lines_max },
         WireReport::Findings(_) => Report::Findings,
         WireReport::Moves(_) => Report::Moves,
         WireReport::Readiness(_) => Report::Readiness,
@@ -171,9 +160,6 @@ impl From<Report> for proto::Report {
             Report::Readiness => WireReport::Readiness(nothing),
             Report::ClusterKey => WireReport::ClusterKey(nothing),
             Report::Replicas { round } => WireReport::Replicas(round),
-            Report::Audit { since, lines_max } => {
-                WireReport::Audit(proto::report::Audit { since_ms: since.0, lines_max })
-            }
         };
         proto::Report { of: Some(of) }
     }
@@ -192,10 +178,22 @@ impl From<CertifyRequest> for proto::Certify {
     }
 }
 
-impl From<ClusterChange> for proto::Change {
-    fn from(change: ClusterChange) -> proto::Change {
+impl From<ClusterChange> for WireRequest {
+    fn from(change: ClusterChange) -> WireRequest {
+        let leaders = |change| WireRequest::ChangeLeaders(proto::LeaderChange { change: Some(change) });
         let change = match change {
-            ClusterChange::Drain(node) => WireChange::Drain(node.0),
+            ClusterChange::Drain { node, fewer_replicas } => {
+                return WireRequest::DrainNode(proto::DrainNode { node: node.0, fewer_replicas });
+            }
+            ClusterChange::Maintenance { node, is_on: true } => {
+                return leaders(WireLeaderChange::BeginMaintenance(node.0));
+            }
+            ClusterChange::Maintenance { node, is_on: false } => {
+                return leaders(WireLeaderChange::EndMaintenance(node.0));
+            }
+            ClusterChange::UnpinLeaders => {
+                return leaders(WireLeaderChange::Unpin(proto::leader_change::Unpin {}));
+            }
             ClusterChange::Undrain(node) => WireChange::Undrain(node.0),
             ClusterChange::Remove { node, force } => {
                 WireChange::Remove(proto::change::Remove { node: node.0, force })
@@ -226,7 +224,7 @@ impl From<ClusterChange> for proto::Change {
             }
             ClusterChange::RenewAuthority(step) => WireChange::RenewAuthority(step as u32 + 1),
         };
-        proto::Change { change: Some(change) }
+        WireRequest::Change(proto::Change { change: Some(change) })
     }
 }
 

@@ -1,12 +1,11 @@
-//! A node's support for clients up to release 0.3.0, seen by a bare QUIC connection with their settings.
+//! How a node treats a connection that doesn't limit its unread batches itself, such as a forwarded connection for small reads.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_client::PartitionId;
 use fleetline_client::model::{ReadFrom, Report};
-use fleetline_client::{MemberId, NodeId, Offset, PartitionId};
-use fleetline_hub::stream::Hub;
 use fleetline_native::connection::ALPN;
 use fleetline_native::frame::{FrameDecoder, FrameKind};
 use fleetline_native::{Reply, Request, proto, stream_catalog};
@@ -15,8 +14,6 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
 use tokio::time::{sleep, timeout};
 
 use crate::integration::backlog::{NEVER, RECORD_BYTES};
-use crate::integration::fake::FakeNode;
-use crate::integration::members::until_stored;
 use crate::integration::named_streams::restored;
 use crate::integration::nodes::Nodes;
 use crate::integration::wire::{self, frame, greet, greet_with, next};
@@ -76,41 +73,9 @@ async fn unread_batches_leave_room_for_answers() {
     call(&connection, Request::Metadata).await;
 }
 
+/// The client needs the origins to check the identity of streams.
 #[tokio::test]
-async fn the_node_stores_where_a_member_starts() {
-    let nodes = Nodes::start(1, 1);
-    nodes.store.fill(P0, 3, 1);
-    let client = nodes.client().await;
-    let (connection, credit) = connect(&nodes).await;
-    // The node waits only a moment for the read stream, so a slow machine needs another claim.
-    let member = async {
-        for epoch in 1..=u64::MAX {
-            let claim = Request::Claim { partition: P0, group: "readers".into(), member: MemberId(1), epoch };
-            call(&connection, claim).await;
-            let _reader = read(&connection, ReadFrom::Latest, credit).await;
-            sleep(Duration::from_secs(10)).await;
-        }
-    };
-    tokio::select! {
-        () = member => {}
-        () = until_stored(&client, Offset(3)) => {}
-    }
-}
-
-#[tokio::test]
-async fn the_catalog_of_streams_has_no_origins() {
-    let nodes = Nodes::in_front_of(restored(1));
-    let (connection, _) = connect(&nodes).await;
-    let Reply::Report(report) = call(&connection, Request::Report(Report::Streams)).await else {
-        panic!("the reply is not a report")
-    };
-    let catalog = stream_catalog::from_report(&report).unwrap();
-    assert!(catalog.get("weather").is_some() && !catalog.has_origins());
-}
-
-/// A current client's forwarded connection for small reads has the safeguards too, and must still check the identity of streams.
-#[tokio::test]
-async fn a_current_client_with_safeguards_gets_the_origins() {
+async fn a_client_with_safeguards_gets_the_origins() {
     let nodes = Nodes::in_front_of(restored(1));
     let (_endpoint, connection) = wire::connect(&nodes, true).await;
     let hello =
@@ -120,16 +85,4 @@ async fn a_current_client_with_safeguards_gets_the_origins() {
         panic!("the reply is not a report")
     };
     assert!(stream_catalog::from_report(&report).unwrap().has_origins());
-}
-
-#[tokio::test]
-async fn the_list_of_groups_has_no_start_markers() {
-    let nodes = Nodes::start(1, 1);
-    let node = FakeNode { node: NodeId(1), store: nodes.store.clone() };
-    for group in ["readers", "$start/readers"] {
-        Hub::claim(&node, P0, group, MemberId(1), 1).await.unwrap();
-    }
-    let (connection, _) = connect(&nodes).await;
-    let reply = call(&connection, Request::GroupList(P0)).await;
-    assert!(matches!(&reply, Reply::GroupNames(names) if *names == ["readers"]), "{reply:?}");
 }
