@@ -194,7 +194,7 @@ mod tests {
             ),
             ("device|send|'d'|\" hi \"|--property|'a=b'", "device|send|'d'|\" hi \"|--property|'a=b'"),
             ("mqtt|client|create|serve|--password|\"p\"", "mqtt|client|create|serve|--password|\"p\""),
-            ("device|list|--authority|'a.pem'", "device|list|--authority=a.pem"),
+            ("device|list|--ca-file|'a.pem'", "device|list|--ca-file=a.pem"),
             ("device|list|--ca-file|", "device|list"),
             ("functions|deploy|\"app\"", "functions|deploy|app"),
             ("device|send|d|--|--https|''", "device|send|d|--|--https|''"),
@@ -205,33 +205,7 @@ mod tests {
         }
     }
 
-    /// Scripts that were written for release 0.2.0 use the former names.
-    #[test]
-    fn former_names_mean_the_same() {
-        let parse = |line: &str| {
-            let words = std::iter::once("fleetline").chain(line.split(' '));
-            Arguments::command().try_get_matches_from(words).unwrap_or_else(|error| panic!("{line}: {error}"))
-        };
-        for (former, current) in [
-            ("cluster authority begin", "cluster ca begin"),
-            ("cluster remove 2 --force", "cluster decommission 2 --force"),
-            ("cluster expel 2", "cluster evict 2"),
-            ("cluster turn 2 -- reboot", "cluster rolling-restart 2 -- reboot"),
-            ("hub loudest", "hub top"),
-            ("hub roll-key service", "hub rotate-key service"),
-            ("hub prove plant", "hub verify-ca plant"),
-            ("realtime connection-string", "signalr connection-string"),
-            ("device list --authority a.pem", "device list --ca-file a.pem"),
-            ("device update d --roll-key", "device update d --rotate-key"),
-            ("mqtt client create c --by-authority", "mqtt client create c --by-ca"),
-            ("mqtt import --acl a --by-authority", "mqtt import --acl a --by-ca"),
-            ("restore backups --data d --commands keep", "restore backups --data d --c2d-messages keep"),
-        ] {
-            assert_eq!(parse(former), parse(current), "{former}");
-        }
-    }
-
-    /// clap gives a global flag the value of any argument with the same id, as happened to `--policy` in `hub roll-key
+    /// clap gives a global flag the value of any argument with the same id, as happened to `--policy` in `hub rotate-key
     /// POLICY`.
     #[test]
     fn no_argument_has_the_id_of_a_global_flag() {

@@ -1,7 +1,7 @@
 //! The conventions of all commands, which are added to their definitions here: grouped help, standard nouns and verbs, `--yes`
 //! and `--output`.
 //!
-//! Invariant: it only adds. Every spelling of a release keeps its meaning, and no command starts to ask for confirmation.
+//! Invariant: it only adds. Every command keeps its meaning, and no command starts to ask for confirmation.
 
 #[cfg(test)]
 mod tests;
@@ -45,7 +45,7 @@ const ALIASES: &[(&str, &[&str])] = &[
     ("workflows", &["workflow"]),
 ];
 
-/// The commands that print text by default, and ask `fleetline_cli::output` for the format.
+/// The commands that print text by default, and take a [`Format`].
 const TEXT_COMMANDS: &[&str] = &[
     "backup create",
     "backup list",
@@ -170,13 +170,13 @@ impl<'a> Chosen<'a> {
         self.has(OUTPUT).then(|| self.matches.get_one::<String>(OUTPUT)).flatten().map(String::as_str)
     }
 
-    /// The format for `fleetline_cli::output`, if it differs from the command's default.
-    pub fn format(&self) -> Option<Format> {
+    /// The format for a command without a `--json` of its own.
+    pub fn format(&self) -> Format {
         match self.output() {
-            Some("table") => JSON_COMMANDS.contains(&self.path.as_str()).then_some(Format::Fields),
-            output => {
-                (self.has(ADDED_JSON) && (output.is_some() || self.is_on(ADDED_JSON))).then_some(Format::Json)
-            }
+            Some("table") if JSON_COMMANDS.contains(&self.path.as_str()) => Format::Fields,
+            Some("table") => Format::Text,
+            output if self.has(ADDED_JSON) && (output.is_some() || self.is_on(ADDED_JSON)) => Format::Json,
+            _ => Format::Text,
         }
     }
 }

@@ -37,7 +37,8 @@ mod workers_install;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, Parser, Subcommand};
-use fleetline_cli::{CliError, ContextArgs, HubCommand, output};
+use fleetline_cli::output::{self, Format};
+use fleetline_cli::{CliError, ContextArgs, HubCommand};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -110,8 +111,6 @@ enum Command {
     #[command(flatten)]
     Hub(Box<HubCommand>),
     #[command(flatten)]
-    Fleet(Box<fleetline_cli::FleetCommand>),
-    #[command(flatten)]
     Firmware(fleetline_cli::FirmwareCommand),
     #[command(flatten)]
     Routing(Box<fleetline_cli::RoutingCommand>),
@@ -135,7 +134,12 @@ enum Command {
 }
 
 /// Runs a hub command. `client/cli` handles all of them except those that need a local node.
-async fn hub(context: &ContextArgs, command: HubCommand, matches: &ArgMatches) -> Result<(), CliError> {
+async fn hub(
+    context: &ContextArgs,
+    command: HubCommand,
+    matches: &ArgMatches,
+    format: Format,
+) -> Result<(), CliError> {
     match &command {
         HubCommand::Functions(args) => match (args.start(), args.install()) {
             (Some(args), _) => functions_start::run(args, matches).await,
@@ -144,10 +148,10 @@ async fn hub(context: &ContextArgs, command: HubCommand, matches: &ArgMatches) -
                 if let Some(app) = args.deployed_folder() {
                     dev_workers::install(context, app).await;
                 }
-                fleetline_cli::hub(context, command).await
+                fleetline_cli::hub(context, command, format).await
             }
         },
-        _ => fleetline_cli::hub(context, command).await,
+        _ => fleetline_cli::hub(context, command, format).await,
     }
 }
 
@@ -163,9 +167,7 @@ fn failed(error: impl std::fmt::Display) -> CliError {
 fn main() -> ExitCode {
     environment::clean();
     let (mut arguments, matches, root) = command_line::parse::<Arguments>(program());
-    if let Some(format) = conventions::Chosen::of(&root, &matches).format() {
-        output::set(format);
-    }
+    let format = conventions::Chosen::of(&root, &matches).format();
     arguments.context = match target::resolve(&root, &matches, arguments.context) {
         Ok(context) => context,
         Err(error) => return report(&error),
@@ -213,23 +215,20 @@ fn main() -> ExitCode {
             Command::Dev(args) => dev::run(*args).await,
             Command::Ready(args) => ready::run(&arguments.context, names_context, &args).await,
             Command::CaCertificate => fleetline_cli::print_ca_certificate(&arguments.context),
-            Command::HubFile(command) => {
-                command.run_for_exit_code(&arguments.context).await.map(|code| exit_code = code)
-            }
+            Command::HubFile(command) => command.run(&arguments.context).await.map(|code| exit_code = code),
             Command::Recover(args) => recover::run(args).await,
-            Command::Backup(command) => backup::run(&arguments.context, command).await,
-            Command::Restore(args) => restore::run(args).await,
-            Command::Store(command) => store::run(command).await,
-            Command::Cluster(command) => cluster::run(&arguments.context, command).await,
+            Command::Backup(command) => backup::run(&arguments.context, command, format).await,
+            Command::Restore(args) => restore::run(args, format).await,
+            Command::Store(command) => store::run(command, format).await,
+            Command::Cluster(command) => cluster::run(&arguments.context, command, format).await,
             Command::Verify(args) => args.run(&arguments.context).await.map(|code| exit_code = code),
-            Command::Stream(args) => args.run(&arguments.context).await,
-            Command::Hub(command) => hub(&arguments.context, *command, &matches).await,
-            Command::Fleet(command) => command.run(&arguments.context).await,
-            Command::Firmware(command) => command.run(&arguments.context).await,
-            Command::Routing(command) => command.run(&arguments.context).await,
+            Command::Stream(args) => args.run(&arguments.context, format).await,
+            Command::Hub(command) => hub(&arguments.context, *command, &matches, format).await,
+            Command::Firmware(command) => command.run(&arguments.context, format).await,
+            Command::Routing(command) => command.run(&arguments.context, format).await,
             Command::Workflows(args) => args.run(&arguments.context).await,
             Command::Demo(args) => fleetline_demo::run(args).await,
-            Command::Context(command) => command.run(),
+            Command::Context(command) => command.run(format),
             Command::Completions(args) => man_pages::completions(program(), &args),
             Command::Manual(args) => man_pages::manual(program(), &args),
             Command::Reference => reference::print(&program()),
@@ -256,6 +255,7 @@ fn force_exit_soon(exit_code: u8) {
 }
 
 fn report(error: &CliError) -> ExitCode {
-    output::progress(format_args!("error: {}", fleetline_saved::escape::text(&error.to_string())));
+    let text = fleetline_types::cause::without_tags(&error.to_string());
+    output::progress(format_args!("error: {}", fleetline_saved::escape::text(&text)));
     ExitCode::from(error.exit_code())
 }

@@ -1,15 +1,15 @@
 //! `fleetline audit`: searches the audit logs of all nodes, with an administrator's certificate or with a policy.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use fleetline_client::{AccessAdmin, Admin, TimestampMs};
+use fleetline_client::Admin;
 use fleetline_saved::escape;
 use fleetline_types::percent;
 use fleetline_values::{parse_duration, parse_time};
 use http::Method;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::table::items;
 use crate::{Call, CliError, ContextArgs, HubArgs, Rest};
@@ -137,14 +137,13 @@ pub(crate) async fn run(context: &ContextArgs, args: &AuditArgs) -> Result<(), C
 }
 
 async fn read_with_certificate(admin: &Admin, args: &AuditArgs) -> Result<Listing, CliError> {
-    let Some(access) = AccessAdmin::new(admin).await? else { return read_old_nodes(admin, args).await };
     read_pages(args, async |parameters| {
         let mut query = String::new();
         for (name, value) in parameters {
             query.extend([if query.is_empty() { "" } else { "&" }, name, "="]);
             percent::encode_into(&mut query, &value);
         }
-        let page = access.search_audit_log(&query).await?;
+        let page = admin.search_audit_log(&query).await?;
         serde_json::from_str(&page)
             .map_err(|error| CliError::Failed(format!("the hub's answer can't be read: {error}")))
     })
@@ -193,58 +192,6 @@ async fn read_pages(
 const REPLICATED: &str = "so at most its replicated entries are shown";
 const NO_COPIES: &str = "the replicated entries of lost and former nodes can't be read";
 
-/// Nodes of release 0.4.0 only return their newest entries.
-async fn read_old_nodes(admin: &Admin, args: &AuditArgs) -> Result<Listing, CliError> {
-    const LINES_MAX: u32 = 5000;
-    if !args.filters().is_empty() {
-        return Err(CliError::Failed("filters need release 0.5.0 on all nodes".to_owned()));
-    }
-    let lines = if args.all { LINES_MAX } else { args.lines.min(LINES_MAX) };
-    let responses = admin.audit(TimestampMs(time_ms(args.since)), lines).await?;
-    let reports =
-        responses.into_iter().map(|(node, text)| (node.node.0, text.map_err(|error| error.to_string())));
-    let (entries, gaps) = merge(reports);
-    if entries.len() >= lines as usize {
-        progress!(
-            "warning: older entries may be left out, because nodes of release 0.4.0 return at most {lines} here"
-        );
-    }
-    Ok(Listing { entries, cut: BTreeSet::new(), gaps: gaps.into_iter().collect() })
-}
-
-/// Joins the reports of the nodes. Returns the entries in time order, and a message for each part that is missing.
-fn merge(reports: impl IntoIterator<Item = (u64, Result<String, String>)>) -> (Vec<Value>, Vec<String>) {
-    let mut own = Vec::new();
-    let mut replicated = Vec::new();
-    let mut gaps = Vec::new();
-    for (node, report) in reports {
-        let parse = |text: String| serde_json::from_str(&text).map_err(|error| error.to_string());
-        let entries: Vec<Map<String, Value>> = report.and_then(parse).unwrap_or_else(|error| {
-            gaps.push(format!("node {node} didn't answer, {REPLICATED}: {error}"));
-            Vec::new()
-        });
-        for mut entry in entries {
-            if let Some(error) = entry.get("incomplete").and_then(Value::as_str) {
-                gaps.push(format!("{NO_COPIES}: {error}"));
-            } else if let Some(origin) = entry.remove("node") {
-                replicated.push((origin, Value::Object(entry)));
-            } else {
-                own.push((Value::from(node), Value::Object(entry)));
-            }
-        }
-    }
-    // A node that another node can't reach may have answered this command.
-    let known: HashSet<String> = own.iter().map(|(_, entry)| entry.to_string()).collect();
-    replicated.retain(|(_, entry)| !known.contains(&entry.to_string()));
-    let mut entries = Vec::new();
-    for (node, mut entry) in own.into_iter().chain(replicated) {
-        entry["node"] = node;
-        entries.push(entry);
-    }
-    entries.sort_by_cached_key(|entry| entry["time"].as_str().unwrap_or_default().to_owned());
-    (entries, gaps)
-}
-
 fn show(line: &Value) -> String {
     // Callers choose some of these values.
     let text = |name: &str| escape::line(line[name].as_str().unwrap_or_default());
@@ -264,19 +211,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn replicated_entries_keep_their_node_and_appear_once() {
-        let first =
-            r#"[{"time":"3"},{"time":"2","node":2},{"time":"1","node":3},{"incomplete":"no leader"}]"#;
-        let second = r#"[{"time":"2"}]"#;
-        let (entries, gaps) = merge([(1, Ok(first.into())), (2, Ok(second.into())), (3, Err("down".into()))]);
-        assert_eq!(
-            entries.iter().map(|entry| entry["node"].as_u64().unwrap()).collect::<Vec<_>>(),
-            [3, 2, 1]
-        );
-        assert!(gaps[0].ends_with("no leader") && gaps[1].starts_with("node 3 didn't answer"), "{gaps:?}");
-    }
 
     #[tokio::test]
     async fn pages_are_followed_until_each_node_has_its_lines() {
@@ -300,9 +234,10 @@ mod tests {
     /// A line tells who, from where, what and the outcome; what a caller made up can't steer the terminal.
     #[test]
     fn a_line() {
-        let text = r#"[{"time":"2026-12-21T17:05:09.1230000Z","caller":"policy \u001b[2J","address":"10.1.2.3",
-                        "action":"delete device","object":"d","outcome":"refused","request":"r"}]"#;
-        let shown = show(&merge([(2, Ok(text.to_owned()))]).0[0]);
+        let shown = show(&json!({
+            "time": "2026-12-21T17:05:09.1230000Z", "node": 2, "caller": "policy \u{1b}[2J", "address": "10.1.2.3",
+            "action": "delete device", "object": "d", "outcome": "refused", "request": "r",
+        }));
         let expected =
             "2026-12-21T17:05:09  node 2  refused  delete device d  by policy \\u001b[2J from 10.1.2.3";
         assert_eq!(shown, expected);

@@ -14,7 +14,7 @@ use fleetline_client::model::{CertifyRequest, ClusterChange, Report};
 use fleetline_types::cause::Cause;
 use serde_json::{Value, json};
 
-use crate::output::text_or_json;
+use crate::output::Format;
 use crate::{CliError, ContextArgs};
 
 /// Commands on certificates of clients.
@@ -69,10 +69,14 @@ pub struct CreateClientArgs {
     pub folder: Option<PathBuf>,
 }
 
-pub(crate) async fn run(context: &ContextArgs, command: ClientCommand) -> Result<(), CliError> {
+pub(crate) async fn run(
+    context: &ContextArgs,
+    command: ClientCommand,
+    format: Format,
+) -> Result<(), CliError> {
     let admin = context.connect().await?.admin();
     match command {
-        ClientCommand::Create(args) => create(context, &admin, args).await,
+        ClientCommand::Create(args) => create(context, &admin, args, format).await,
         ClientCommand::List { json, wide } => list(&admin, json, wide).await,
         ClientCommand::Revoke { certificates } => revoke(context, &admin, &certificates).await,
     }
@@ -161,7 +165,12 @@ pub(crate) fn generate_key() -> Result<rcgen::KeyPair, rcgen::Error> {
     rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
-async fn create(context: &ContextArgs, admin: &Admin, args: CreateClientArgs) -> Result<(), CliError> {
+async fn create(
+    context: &ContextArgs,
+    admin: &Admin,
+    args: CreateClientArgs,
+    format: Format,
+) -> Result<(), CliError> {
     let folder = args.folder.unwrap_or_else(|| PathBuf::from(&args.name));
     if folder.join("client.key").exists() {
         return Err(CliError::Usage(format!("{} is already a client's context directory", folder.display())));
@@ -195,7 +204,7 @@ async fn create(context: &ContextArgs, admin: &Admin, args: CreateClientArgs) ->
     });
     written.map_err(|error| failed(&folder.display().to_string(), &error))?;
     let directory = folder.display().to_string();
-    say!("{}", text_or_json(&directory, &json!({ "directory": directory, "serial": given.serial })));
+    say!("{}", format.text_or_json(&directory, &json!({ "directory": directory, "serial": given.serial })));
     progress!("certificate {}; use it with: fleetline --context {} …", given.serial, folder.display());
     Ok(())
 }

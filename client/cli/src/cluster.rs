@@ -22,19 +22,18 @@ use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use fleetline_client::model::{ClusterChange, Metadata, NodeInfo, PartitionInfo, Report};
-use fleetline_client::{Admin, NodeId, PartitionId, PlacementAdmin};
+use fleetline_client::{Admin, NodeId, PartitionId};
 use fleetline_values::{parse_duration, parse_size, parse_timeout};
 use serde_json::{Value, json};
 
-pub use ca_and_tokens::AuthorityStep;
-pub use maintenance_mode::LeaderCommand;
-pub use node_names::NamedClusterCommand;
-pub use recover::RecoverPartitionsArgs;
-pub use replicas::ReplicasArgs;
-pub use shrink::ShrinkArgs;
-
+use self::ca_and_tokens::AuthorityStep;
 use self::maintenance_mode::LeaderChoices;
+use self::node_names::NodeName;
+use self::recover::RecoverPartitionsArgs;
+use self::replicas::ReplicasArgs;
+use self::shrink::ShrinkArgs;
 use self::status_summary::{Verdict, after_elections, observe};
+use crate::output::Format;
 use crate::time::{show_bytes, show_duration};
 use crate::{CliError, ContextArgs};
 
@@ -116,7 +115,7 @@ pub enum ClusterCommand {
     /// `fleetline cluster status` shows the progress, and `fleetline cluster undrain 2` cancels the drain.
     Drain {
         /// The node's name or ID.
-        node: u64,
+        node: NodeName,
         /// Drain even if too few nodes remain to keep the replication factor.
         #[arg(long)]
         fewer_replicas: bool,
@@ -126,16 +125,15 @@ pub enum ClusterCommand {
     /// Example: `fleetline cluster undrain 2`. Replicas return gradually as the cluster rebalances.
     Undrain {
         /// The node's name or ID.
-        node: u64,
+        node: NodeName,
     },
     /// Decommissions a drained node, or with --force a node that is permanently lost.
     ///
     /// Example: `fleetline cluster drain 2 && fleetline cluster decommission 2`. The node's ID is never reused. Even
     /// --force refuses a node that still responds, holds the only copy of a partition, or is needed for a majority.
-    #[command(name = "decommission", alias = "remove")]
-    Remove {
+    Decommission {
         /// The node's name or ID.
-        node: u64,
+        node: NodeName,
         /// Remove the node although it holds replicas. Use this only for a node that will never return.
         #[arg(long)]
         force: bool,
@@ -148,17 +146,15 @@ pub enum ClusterCommand {
     /// Example: `fleetline cluster evict 2`. The node leaves all Raft groups, and other nodes refuse its
     /// connections. The command fails if the remaining nodes need it for a majority. Afterwards, rotate the secrets
     /// that were on its disk.
-    #[command(name = "evict", alias = "expel")]
-    Expel {
+    Evict {
         /// The node's name or ID.
-        node: u64,
+        node: NodeName,
     },
     /// Shows the cluster's certificate authority (CA), or rotates it without downtime.
     ///
     /// Example: `fleetline cluster ca begin`, then `use`, then `finish`. Each step prints its progress and
     /// what to do next. Until the last step, both CAs are trusted.
-    #[command(name = "ca", alias = "authority")]
-    Authority {
+    Ca {
         /// The next step.
         #[arg(value_enum)]
         step: Option<AuthorityStep>,
@@ -170,9 +166,9 @@ pub enum ClusterCommand {
     /// replicas.
     Replace {
         /// The lost node's name or ID.
-        old: u64,
+        old: NodeName,
         /// The name or ID of the node that takes its place.
-        new: u64,
+        new: NodeName,
     },
     /// Pins the leadership of a partition to a node.
     ///
@@ -182,7 +178,7 @@ pub enum ClusterCommand {
         /// The partition.
         partition: u32,
         /// The name or ID of a node that holds a replica of the partition.
-        to: u64,
+        to: NodeName,
     },
     /// Shows or sets the retention time and size of each partition's log.
     ///
@@ -195,6 +191,9 @@ pub enum ClusterCommand {
         /// The size to keep per partition, for example 50GiB.
         #[arg(value_parser = parse_size, value_name = "SIZE")]
         bytes: Option<u64>,
+        /// Don't ask before a limit is lowered.
+        #[arg(long)]
+        yes: bool,
     },
     /// Shows or limits the bandwidth that each node uses to send replicas to other nodes.
     ///
@@ -207,8 +206,9 @@ pub enum ClusterCommand {
     },
     /// Shows each node's release and feature level, and the next step of a rolling upgrade.
     ///
-    /// Example: `fleetline cluster upgrade`. Upgrade one node at a time by restarting it with the new release. The
-    /// cluster's feature level rises a day after the last node is upgraded. Until then, you can roll back.
+    /// Example: `fleetline cluster upgrade`. Upgrade one node at a time by restarting it with the new release. That
+    /// needs release 0.5.0 or later, at feature level 5 or higher. The cluster's feature level rises a day after the last
+    /// node is upgraded. Until then, you can roll back.
     Upgrade {
         /// `finish` raises the feature level now. After that, you cannot roll back.
         #[arg(value_enum)]
@@ -220,10 +220,9 @@ pub enum ClusterCommand {
     /// time, and they restart one after another. A command such as `reboot` can return before the node stops, so
     /// the lock is held until the node has restarted and is ready. If the node keeps running, the lock is released
     /// after 10 minutes, or after --wait if that is shorter.
-    #[command(name = "rolling-restart", alias = "turn")]
-    Turn {
+    RollingRestart {
         /// The node's name or ID.
-        node: u64,
+        node: NodeName,
         /// How long to wait for the cluster, both before and after the command.
         #[arg(long, default_value = "1h", value_parser = parse_timeout, value_name = "TIME")]
         wait: Duration,
@@ -235,6 +234,51 @@ pub enum ClusterCommand {
     Init,
     /// Explains how to join a node. A node joins when it starts with a token or seeds.
     Join,
+    /// Moves all leaders off a node and keeps them off, or with --end lets the node lead again.
+    ///
+    /// Example: `fleetline cluster maintenance 2`, and after the work `fleetline cluster maintenance 2 --end`. The
+    /// node keeps its replicas and its clients, and stays in maintenance when it restarts. It still leads if no
+    /// other node can. After 24 hours down, it counts as lost, and its replicas are rebuilt on other nodes.
+    Maintenance {
+        /// The node's name or ID.
+        node: NodeName,
+        /// End the maintenance.
+        #[arg(long)]
+        end: bool,
+        /// How long to wait for other nodes to take over.
+        #[arg(long, default_value = "2m", value_parser = parse_timeout, value_name = "TIME")]
+        wait: Duration,
+    },
+    /// Lets the cluster balance the leaders that `transfer-leader` has pinned.
+    ///
+    /// Example: `fleetline cluster unpin-leaders`. `fleetline cluster status` lists the pinned leaders.
+    UnpinLeaders,
+    /// Shows or changes the replication factor.
+    ///
+    /// Example: `fleetline cluster replicas 5`, in a cluster of at least five nodes. The hub keeps serving, and
+    /// `fleetline cluster moves` shows the progress.
+    Replicas(ReplicasArgs),
+    /// Drains and decommissions all nodes except the named nodes, and waits until they have left.
+    ///
+    /// Example: `fleetline cluster shrink --keep hub-0,hub-1,hub-2`. It changes nothing if a node is down or too few nodes
+    /// would remain. You can repeat the command, also after an interruption.
+    Shrink(ShrinkArgs),
+    /// Recovers the partitions that have lost their majority, while the other partitions keep serving.
+    ///
+    /// Example: `fleetline cluster recover`, after two of five nodes are permanently lost. It shows the surviving replicas
+    /// and asks for confirmation, because acknowledged writes can be lost. All nodes that are down are removed permanently.
+    /// If the control group has lost its majority too, use `fleetline recover`.
+    Recover(RecoverPartitionsArgs),
+    /// Allows a restored hub to call out: starts MQTT bridges, routes, timer and stream functions, workflows, and SignalR upstreams.
+    ///
+    /// Example: `fleetline cluster resume`, once the original hub is off for good. Don't run it on a trial copy, which
+    /// would then take messages from the live hub's bridges and repeat its calls.
+    Resume {
+        /// Don't ask at a terminal if nodes of another hub still run. A restored hub stops the old nodes that call it for good. A
+        /// new hub starts to serve at the address of another cluster's member.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 /// The subcommands of `fleetline cluster upgrade`.
@@ -244,61 +288,48 @@ pub enum UpgradeStep {
     Finish,
 }
 
-fn print_retention(time_ms: u64, bytes: u64) {
-    if !crate::output::print_json(&serde_json::json!({ "retentionMs": time_ms, "retentionBytes": bytes })) {
+fn print_retention(time_ms: u64, bytes: u64, format: Format) {
+    if !format.print_json(&serde_json::json!({ "retentionMs": time_ms, "retentionBytes": bytes })) {
         say!("streams are kept for {}", kept(time_ms, bytes));
     }
 }
 
-/// Runs a command. With `yes`, it asks for no confirmation.
-pub(crate) async fn run(context: &ContextArgs, command: ClusterCommand, yes: bool) -> Result<(), CliError> {
-    match command {
-        ClusterCommand::Init => {
-            say!(
-                "`fleetline serve --data DIR` with an empty directory creates a cluster of one node; nothing else is needed."
-            );
-            say!(
-                "Then `fleetline cluster token` prints a token with which other nodes join: `fleetline serve --join TOKEN`."
-            );
-            return Ok(());
+impl ClusterCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// The cause of the failure, with a hint.
+    pub async fn run(self, context: &ContextArgs, format: Format) -> Result<(), CliError> {
+        match self {
+            ClusterCommand::Init => {
+                say!(
+                    "`fleetline serve --data DIR` with an empty directory creates a cluster of one node; nothing else is needed."
+                );
+                say!(
+                    "Then `fleetline cluster token` prints a token with which other nodes join: `fleetline serve --join TOKEN`."
+                );
+                return Ok(());
+            }
+            ClusterCommand::Join => {
+                say!("Create a token on a machine with the cluster's context: `fleetline cluster token`");
+                say!(
+                    "Start the new node with it:                            `fleetline serve --data DIR --join TOKEN`"
+                );
+                return Ok(());
+            }
+            ClusterCommand::Shrink(args) => return args.run(context).await,
+            _ => {}
         }
-        ClusterCommand::Join => {
-            say!("Create a token on a machine with the cluster's context: `fleetline cluster token`");
-            say!(
-                "Start the new node with it:                            `fleetline serve --data DIR --join TOKEN`"
-            );
-            return Ok(());
-        }
-        _ => {}
+        let admin = context.admin().await?;
+        let is_removal = matches!(
+            self,
+            ClusterCommand::Decommission { .. }
+                | ClusterCommand::Replace { .. }
+                | ClusterCommand::Evict { .. }
+        );
+        let diagnose = if is_removal { status_summary::no_removal } else { status_summary::no_changes };
+        explain_by(&admin, execute(context, &admin, self, format).await, diagnose).await
     }
-    let admin = context.connect().await?.admin();
-    if let ClusterCommand::Expel { node } = &command {
-        ca_and_tokens::check_own(context, &admin, *node).await?;
-    }
-    let is_removal = matches!(
-        command,
-        ClusterCommand::Remove { .. } | ClusterCommand::Replace { .. } | ClusterCommand::Expel { .. }
-    );
-    let diagnose = if is_removal { status_summary::no_removal } else { status_summary::no_changes };
-    explain_by(&admin, execute(&admin, command, yes).await, diagnose).await
-}
-
-/// Runs `fleetline cluster resume`.
-///
-/// # Errors
-/// The cause of the failure, with a hint.
-pub async fn resume(context: &ContextArgs) -> Result<(), CliError> {
-    let admin = context.connect().await?.admin();
-    explain(&admin, resume::run(&admin, false).await).await
-}
-
-/// Runs `fleetline cluster resume --yes`.
-///
-/// # Errors
-/// The cause of the failure, with a hint.
-pub async fn resume_anyway(context: &ContextArgs) -> Result<(), CliError> {
-    let admin = context.connect().await?.admin();
-    explain(&admin, resume::run(&admin, true).await).await
 }
 
 /// Adds a remedy to the error when the control group has no majority. A command then has an unknown outcome, or finds
@@ -325,8 +356,12 @@ async fn explain_by(
     })
 }
 
-async fn execute(admin: &Admin, command: ClusterCommand, yes: bool) -> Result<(), CliError> {
-    let node = NodeId;
+async fn execute(
+    context: &ContextArgs,
+    admin: &Admin,
+    command: ClusterCommand,
+    format: Format,
+) -> Result<(), CliError> {
     match command {
         ClusterCommand::Status { json, check } => {
             let status =
@@ -336,30 +371,31 @@ async fn execute(admin: &Admin, command: ClusterCommand, yes: bool) -> Result<()
             return if check { verdict.check() } else { Ok(()) };
         }
         ClusterCommand::Token { valid_for, uses } => {
-            say!("{}", crate::output::single("token", &admin.create_join_token_for(valid_for, uses).await?));
+            say!("{}", format.single("token", &admin.create_join_token(valid_for, uses).await?));
             progress!("use it with: fleetline serve --data DIR --join TOKEN");
             progress!("on another machine, add --advertise with that machine's host name");
         }
-        ClusterCommand::Drain { node: id, fewer_replicas } => {
+        ClusterCommand::Drain { node, fewer_replicas } => {
+            let node = node.resolve(admin).await?;
             if !fewer_replicas {
-                decommission::check_replicas(admin, node(id)).await?;
+                decommission::check_replicas(admin, node).await?;
             }
-            let label = admin.metadata().await?.label(node(id));
-            PlacementAdmin::new(admin).drain(node(id), fewer_replicas).await?;
+            let label = admin.metadata().await?.label(node);
+            admin.change(ClusterChange::Drain { node, fewer_replicas }).await?;
             say!("node {label} is being drained; `fleetline cluster status` shows the progress");
         }
-        ClusterCommand::Retention { time: Some(time), bytes: Some(bytes) } => {
+        ClusterCommand::Retention { time: Some(time), bytes: Some(bytes), yes } => {
             let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
             let current = admin.metadata().await?.retention;
             crate::retention::confirm_for_hub(current, (time_ms, bytes), yes)?;
             admin.change(ClusterChange::Retention { time_ms, bytes }).await?;
-            print_retention(time_ms, bytes);
+            print_retention(time_ms, bytes, format);
         }
         ClusterCommand::Retention { .. } => match admin.metadata().await?.retention {
-            Some((time_ms, bytes)) => print_retention(time_ms, bytes),
+            Some((time_ms, bytes)) => print_retention(time_ms, bytes, format),
             None => {
                 return Err(CliError::Failed(
-                    "the node that answered has a release that doesn't report the retention".to_owned(),
+                    "the node that answered doesn't report the retention".to_owned(),
                 ));
             }
         },
@@ -371,29 +407,35 @@ async fn execute(admin: &Admin, command: ClusterCommand, yes: bool) -> Result<()
                 }
                 None => admin.metadata().await?.move_rate,
             };
-            if !crate::output::print_json(&serde_json::json!({ "bytesPerSecond": (is > 0).then_some(is) })) {
+            if !format.print_json(&serde_json::json!({ "bytesPerSecond": (is > 0).then_some(is) })) {
                 say!("each node sends replicas to other nodes {}", show_move_rate(is));
             }
         }
         ClusterCommand::Moves { json } => return moves::run(admin, json).await,
         ClusterCommand::Compare { wait, json } => return compare::run(admin, wait, json).await,
         ClusterCommand::Health { json } => return health::run(admin, json).await,
-        ClusterCommand::Tokens { revoke } => return ca_and_tokens::tokens(admin, revoke).await,
-        ClusterCommand::Expel { node: id } => return ca_and_tokens::expel(admin, id).await,
-        ClusterCommand::Authority { step } => return ca_and_tokens::authority(admin, step).await,
-        ClusterCommand::Turn { node, wait, command } => {
-            return rolling_restart::run(admin, node, wait, &command).await;
+        ClusterCommand::Tokens { revoke } => return ca_and_tokens::tokens(admin, revoke, format).await,
+        ClusterCommand::Evict { node } => {
+            let node = node.resolve(admin).await?.0;
+            ca_and_tokens::check_own(context, admin, node).await?;
+            return ca_and_tokens::evict(admin, node).await;
         }
-        ClusterCommand::Upgrade { step } => return upgrade::run(admin, step).await,
-        ClusterCommand::Undrain { node: id } => {
-            admin.change(ClusterChange::Undrain(node(id))).await?;
-            say!("node {id} takes replicas again");
+        ClusterCommand::Ca { step } => return ca_and_tokens::authority(admin, step, format).await,
+        ClusterCommand::RollingRestart { node, wait, command } => {
+            return rolling_restart::run(admin, node.resolve(admin).await?.0, wait, &command).await;
         }
-        ClusterCommand::Remove { node: id, force, wait } => {
+        ClusterCommand::Upgrade { step } => return upgrade::run(admin, step, format).await,
+        ClusterCommand::Undrain { node } => {
+            let node = node.resolve(admin).await?;
+            admin.change(ClusterChange::Undrain(node)).await?;
+            say!("node {} takes replicas again", node.0);
+        }
+        ClusterCommand::Decommission { node, force, wait } => {
+            let node = node.resolve(admin).await?;
             let metadata = admin.metadata().await?;
-            let is_missed = force && decommission::check_replicas_without(&metadata, node(id)).is_err();
-            decommission::ask(admin, ClusterChange::Remove { node: node(id), force }, node(id), wait).await?;
-            say!("node {} is removed; its id is never used again", metadata.label(node(id)));
+            let is_missed = force && decommission::check_replicas_without(&metadata, node).is_err();
+            decommission::ask(admin, ClusterChange::Remove { node, force }, node, wait).await?;
+            say!("node {} is removed; its id is never used again", metadata.label(node));
             if is_missed {
                 progress!(
                     "partitions keep their remaining copies, but survive fewer failures until you add a node \
@@ -402,16 +444,23 @@ async fn execute(admin: &Admin, command: ClusterCommand, yes: bool) -> Result<()
             }
         }
         ClusterCommand::Replace { old, new } => {
-            let change = ClusterChange::Replace { old: node(old), new: node(new) };
-            decommission::ask(admin, change, node(old), REPLACE_TIMEOUT).await?;
-            say!("node {new} replaces node {old}; `fleetline cluster status` shows the progress");
+            let (old, new) = (old.resolve(admin).await?, new.resolve(admin).await?);
+            decommission::ask(admin, ClusterChange::Replace { old, new }, old, REPLACE_TIMEOUT).await?;
+            say!("node {} replaces node {}; `fleetline cluster status` shows the progress", new.0, old.0);
         }
         ClusterCommand::TransferLeader { partition, to } => {
-            let partition = PartitionId(partition);
-            admin.change(ClusterChange::TransferLeader { partition, to: node(to) }).await?;
-            say!("node {to} is the preferred leader of partition {} and takes over", partition.0);
+            let (partition, to) = (PartitionId(partition), to.resolve(admin).await?);
+            admin.change(ClusterChange::TransferLeader { partition, to }).await?;
+            say!("node {} is the preferred leader of partition {} and takes over", to.0, partition.0);
         }
-        ClusterCommand::Init | ClusterCommand::Join => {}
+        ClusterCommand::Maintenance { node, end, wait } => {
+            return maintenance_mode::run(admin, node.resolve(admin).await?, end, wait).await;
+        }
+        ClusterCommand::UnpinLeaders => return maintenance_mode::unpin(admin).await,
+        ClusterCommand::Replicas(args) => return args.run(admin, format).await,
+        ClusterCommand::Recover(args) => return args.run(admin).await,
+        ClusterCommand::Resume { yes } => return resume::run(admin, yes).await,
+        ClusterCommand::Init | ClusterCommand::Join | ClusterCommand::Shrink(_) => {}
     }
     Ok(())
 }

@@ -19,6 +19,7 @@ use serde_json::json;
 
 use crate::functions::now_secs;
 use crate::hub::HubArgs;
+use crate::output::Format;
 use crate::{CliError, ContextArgs};
 
 /// The token's audience.
@@ -54,9 +55,9 @@ pub struct ConsoleAddresses {
     pub plain: Option<String>,
 }
 
-pub(crate) fn run(context: &ContextArgs, args: &ConsoleArgs) -> Result<(), CliError> {
+pub(crate) fn run(context: &ContextArgs, args: &ConsoleArgs, format: Format) -> Result<(), CliError> {
     let addresses = addresses(context, &args.hub, Duration::from_secs(args.hours * 3600))?;
-    if crate::output::print_json(&json!({ "url": addresses.https, "plainUrl": addresses.plain })) {
+    if format.print_json(&json!({ "url": addresses.https, "plainUrl": addresses.plain })) {
         return Ok(());
     }
     say!("{}", addresses.https);

@@ -8,7 +8,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::hub::HubArgs;
-use crate::output::{Details, text_or_json};
+use crate::output::{Details, Format};
 use crate::rest::{Call, Rest};
 use crate::table::{cell, cell_or_dash, items, table_of};
 use crate::time::read_from;
@@ -74,25 +74,30 @@ fn on_stream(call: Call, stream: Option<&str>) -> Call {
 }
 
 impl GroupCommand {
-    pub(crate) async fn run(self, context: &ContextArgs, stream: Option<&str>) -> Result<(), CliError> {
+    pub(crate) async fn run(
+        self,
+        context: &ContextArgs,
+        stream: Option<&str>,
+        format: Format,
+    ) -> Result<(), CliError> {
         let group = match self {
             GroupCommand::List => None,
             GroupCommand::Show { group } => Some(group),
-            GroupCommand::Reset(args) => return args.run(context, stream).await,
+            GroupCommand::Reset(args) => return args.run(context, stream, format).await,
             GroupCommand::Delete(args) => return args.run(context, stream).await,
         };
         let client = crate::stream::connect(context, stream).await?;
-        groups(context, &client, stream, group, Details::Stdout).await
+        groups(context, &client, stream, group, Details::Stdout, format).await
     }
 }
 
 impl ResetArgs {
-    async fn run(self, context: &ContextArgs, stream: Option<&str>) -> Result<(), CliError> {
+    async fn run(self, context: &ContextArgs, stream: Option<&str>, format: Format) -> Result<(), CliError> {
         let ResetArgs { group, to, partition, yes, hub } = self;
         let mut rest = Rest::new(hub.find(context)?);
         confirm(yes, &format!("The group {group} will skip or repeat records."))?;
         let call = Call::new(Method::PATCH, &["hub", "consumer-groups", &group, "offsets"]);
-        say!("{}", move_checkpoints(&mut rest, on_stream(call, stream), to, partition).await?);
+        say!("{}", move_checkpoints(&mut rest, on_stream(call, stream), to, partition, format).await?);
         Ok(())
     }
 }
@@ -122,6 +127,7 @@ pub(crate) async fn move_checkpoints(
     call: Call,
     to: ReadFrom,
     partition: Option<u32>,
+    format: Format,
 ) -> Result<String, CliError> {
     let to = match to {
         ReadFrom::Earliest => json!("earliest"),
@@ -131,7 +137,7 @@ pub(crate) async fn move_checkpoints(
     };
     let moved = rest.call(call.json(&json!({ "to": to, "partition": partition }))).await?.json()?;
     let table = table_of(&moved["partitions"], [("PARTITION", "partition"), ("CHECKPOINT", "next")]);
-    Ok(text_or_json(&table, &moved))
+    Ok(format.text_or_json(&table, &moved))
 }
 
 pub(crate) fn confirm(yes: bool, effect: &str) -> Result<(), CliError> {
@@ -149,12 +155,13 @@ pub(crate) async fn groups(
     stream: Option<&str>,
     group: Option<String>,
     details: Details,
+    format: Format,
 ) -> Result<(), CliError> {
     let kafka = kafka_groups::read(context, stream, group.as_deref()).await;
     let admin = client.admin();
     let Some(group) = group else {
         let names = admin.groups().await?;
-        if crate::output::print_json(&json!({ "groups": names, "kafkaGroups": kafka })) {
+        if format.print_json(&json!({ "groups": names, "kafkaGroups": kafka })) {
             return Ok(());
         }
         if names.is_empty() && kafka.is_empty() {
@@ -169,7 +176,7 @@ pub(crate) async fn groups(
     let is_kafka_only = !kafka.is_empty() && !admin.groups().await?.contains(&group);
     let mut shown = if is_kafka_only { json!({ "group": group }) } else { describe(client, &group).await? };
     shown["kafkaGroups"] = json!(kafka);
-    if !crate::output::print_json(&shown) {
+    if !format.print_json(&shown) {
         let details = if is_kafka_only { Details::Stdout } else { details };
         kafka.iter().for_each(|group| kafka_groups::show(group, details));
         if !is_kafka_only {

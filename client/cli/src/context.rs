@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use fleetline_client::{Admin, Client, ClientContext};
+use fleetline_client::{Admin, Client, ClientContext, ClientError};
 use fleetline_types::cause::Cause;
 
-use crate::{CliError, package_paths, wait_for_node};
+use crate::{CliError, package_paths, supported_release, wait_for_node};
 
 /// Where the certificates and addresses of the cluster are.
 #[derive(Args, Clone, Debug)]
@@ -28,12 +28,18 @@ impl ContextArgs {
     /// Connects as an administrator.
     ///
     /// # Errors
-    /// The missing file or the unreachable node, with a hint.
+    /// The missing file, the unreachable node or the unsupported release, with a hint.
     pub async fn admin(&self) -> Result<Admin, CliError> {
         Ok(self.connect().await?.admin())
     }
 
     pub(crate) async fn connect(&self) -> Result<Client, CliError> {
+        let client = self.connect_to_any_release().await?;
+        supported_release::check(&client.metadata().release)?;
+        Ok(client)
+    }
+
+    pub(crate) async fn connect_to_any_release(&self) -> Result<Client, CliError> {
         let context = self.context.clone();
         // It fails only when the runtime shuts down.
         drop(tokio::task::spawn_blocking(move || wait_for_node::wait_for_node(&context)).await);
@@ -44,7 +50,7 @@ impl ContextArgs {
         })?;
         let endpoints = context.options.endpoints.join(", ");
         context.connect().await.map_err(|error| {
-            let hint = if Cause::UnknownCa.is_in(&error.to_string()) {
+            let hint = if matches!(&error, ClientError::Unreachable { reason, .. } if Cause::UnknownCa.is_in(reason)) {
                 format!(
                     "the hub at {endpoints} has another CA than this context; get the context from a node again, or create \
                      it with the key that `fleetline cluster key` prints there"

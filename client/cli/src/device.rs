@@ -18,17 +18,19 @@ mod twin;
 
 use clap::{Args, Subcommand};
 
+use self::args::{
+    Ack, CreateArgs, InvokeArgs, ListArgs, ModulesCommand, MonitorArgs, SendArgs, SimulateArgs, TwinArgs,
+    UpdateArgs,
+};
+use self::export::ExportArgs;
+use self::import::ImportArgs;
 use crate::hub::HubArgs;
+use crate::output::Format;
 use crate::rest::Rest;
 use crate::{CliError, ContextArgs, json_input};
 
-pub use args::{
-    Ack, ConnectionStringArgs, CreateArgs, InvokeArgs, ListArgs, ModulesCommand, MonitorArgs, SendArgs,
-    SimulateArgs, TwinArgs, UpdateArgs,
-};
-pub use export::ExportArgs;
+pub use args::ConnectionStringArgs;
 pub(crate) use identity::connection_string;
-pub use import::ImportArgs;
 pub use simulate::simulate_device;
 
 #[cfg(test)]
@@ -41,52 +43,12 @@ pub struct DeviceArgs {
     #[command(flatten)]
     hub: HubArgs,
     #[command(subcommand)]
-    command: Command,
-}
-
-// New commands go here, because the released `DeviceCommand` can't gain variants.
-#[derive(Subcommand, Debug)]
-enum Command {
-    #[command(flatten)]
-    Device(Box<DeviceCommand>),
-    /// Writes all devices and modules, with their keys and twins, to a file.
-    #[command(after_help = "Examples:
-  fleetline device export devices.txt
-  fleetline device export - --exclude-keys | jq -r .id
-
-The file has the format of Azure IoT Hub's devices.txt: one JSON object on each line.")]
-    Export(ExportArgs),
-    /// Imports devices and modules, with their keys and twins, from a file.
-    #[command(after_help = "Examples:
-  fleetline device import devices.txt --dry-run
-      Checks every line and shows a preview.
-  fleetline device import devices.txt --yes
-      Creates the identities, and overwrites those that exist. If any line is invalid, nothing changes.
-  fleetline device import batch-7.csv
-      Reads a list with the columns deviceId, primaryKey, thumbprint or tags.NAME. Only deviceId is required.")]
-    Import(ImportArgs),
-    /// Shows why a device is offline, when it last sent a message, and its active alarms.
-    #[command(after_help = "Example: fleetline device health boiler-7
-
-If a partition or a node doesn't answer, the command prints the rest, and its exit code is 1.")]
-    Health(health::HealthArgs),
-    /// Lists the stored messages or events of a device.
-    #[command(after_help = "Examples:
-  fleetline device history boiler-7 --newest --max 10
-  fleetline device history boiler-7 --since 24h --field temp --step 5m --csv
-  fleetline device history boiler-7 --events
-      When the device connected, and why it was disconnected.")]
-    History(Box<history::DeviceHistoryArgs>),
-    /// Lists the devices with active alarms, refused logins or abnormal disconnects.
-    #[command(after_help = "Example: fleetline device trouble --since 1h
-
-If a partition or a node doesn't answer, the command prints the rest, and its exit code is 1.")]
-    Trouble(health::TroubleArgs),
+    command: DeviceCommand,
 }
 
 /// Commands on devices.
 #[derive(Subcommand, Debug)]
-pub enum DeviceCommand {
+enum DeviceCommand {
     /// Registers a device and prints its connection string.
     #[command(after_help = "Examples:
   fleetline device create thermostat-7
@@ -183,50 +145,85 @@ This command authenticates with the certificate in the context directory, not wi
   fleetline device monitor
   fleetline device create thermostat-7; fleetline device simulate thermostat-7 --every 500")]
     Simulate(SimulateArgs),
+    /// Writes all devices and modules, with their keys and twins, to a file.
+    #[command(after_help = "Examples:
+  fleetline device export devices.txt
+  fleetline device export - --exclude-keys | jq -r .id
+
+The file has the format of Azure IoT Hub's devices.txt: one JSON object on each line.")]
+    Export(ExportArgs),
+    /// Imports devices and modules, with their keys and twins, from a file.
+    #[command(after_help = "Examples:
+  fleetline device import devices.txt --dry-run
+      Checks every line and shows a preview.
+  fleetline device import devices.txt --yes
+      Creates the identities, and overwrites those that exist. If any line is invalid, nothing changes.
+  fleetline device import batch-7.csv
+      Reads a list with the columns deviceId, primaryKey, thumbprint or tags.NAME. Only deviceId is required.")]
+    Import(ImportArgs),
+    /// Shows why a device is offline, when it last sent a message, and its active alarms.
+    #[command(after_help = "Example: fleetline device health boiler-7
+
+If a partition or a node doesn't answer, the command prints the rest, and its exit code is 1.")]
+    Health(health::HealthArgs),
+    /// Lists the stored messages or events of a device.
+    #[command(after_help = "Examples:
+  fleetline device history boiler-7 --newest --max 10
+  fleetline device history boiler-7 --since 24h --field temp --step 5m --csv
+  fleetline device history boiler-7 --events
+      When the device connected, and why it was disconnected.")]
+    History(Box<history::DeviceHistoryArgs>),
+    /// Lists the devices with active alarms, refused logins or abnormal disconnects.
+    #[command(after_help = "Example: fleetline device trouble --since 1h
+
+If a partition or a node doesn't answer, the command prints the rest, and its exit code is 1.")]
+    Trouble(health::TroubleArgs),
 }
 
-pub(crate) async fn run(context: &ContextArgs, args: DeviceArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &ContextArgs, args: DeviceArgs, format: Format) -> Result<(), CliError> {
     let rest = || args.hub.find(context).map(Rest::new);
-    let command = match args.command {
-        Command::Device(command) => *command,
-        Command::Export(args) => {
-            let count = export::run(&mut rest()?, &args).await?;
-            progress!("identities exported: {count}");
-            return Ok(());
-        }
-        Command::Health(args) => return health::of_device(&rest()?, &args, &mut |text| say!("{text}")).await,
-        Command::History(args) => return history::run(&rest()?, &args).await,
-        Command::Trouble(args) => return health::of_fleet(&rest()?, &args, &mut |text| say!("{text}")).await,
-        Command::Import(args) => return import::run(&mut rest()?, &args, &mut |line| say!("{line}")).await,
-    };
-    match command {
+    match args.command {
         DeviceCommand::Create(args) => {
             let text = identity::create(&mut rest()?, &args).await?;
-            if !crate::output::print_json(
-                &serde_json::json!({ "deviceId": args.id, "connectionString": text }),
-            ) {
+            if !format.print_json(&serde_json::json!({ "deviceId": args.id, "connectionString": text })) {
                 say!("{text}");
             }
         }
         DeviceCommand::List(args) => list::run(&mut rest()?, &args, &mut |line| say!("{line}")).await?,
         DeviceCommand::Show { id, json } => say!("{}", identity::show(&mut rest()?, &id, json).await?),
-        DeviceCommand::Update(args) => say!("{}", identity::update(&mut rest()?, &args).await?),
+        DeviceCommand::Update(args) => say!("{}", identity::update(&mut rest()?, &args, format).await?),
         DeviceCommand::Delete { ids } => {
             let mut rest = rest()?;
             for id in ids {
                 say!("{}", identity::delete(&mut rest, &id, None).await?);
             }
         }
-        DeviceCommand::Twin(args) => say!("{:#}", twin::run(&mut rest()?, &args).await?),
-        DeviceCommand::Invoke(args) => say!("{:#}", methods_and_messages::invoke(&mut rest()?, &args).await?),
-        DeviceCommand::Send(args) => say!("{}", methods_and_messages::send(&mut rest()?, &args).await?),
+        DeviceCommand::Twin(args) => {
+            let twin = twin::run(&mut rest()?, &args).await?;
+            say!("{}", format.document(format!("{twin:#}")));
+        }
+        DeviceCommand::Invoke(args) => {
+            let response = methods_and_messages::invoke(&mut rest()?, &args).await?;
+            say!("{}", format.document(format!("{response:#}")));
+        }
+        DeviceCommand::Send(args) => {
+            say!("{}", methods_and_messages::send(&mut rest()?, &args, format).await?)
+        }
         DeviceCommand::Monitor(args) => monitor::run(context, &args).await?,
         DeviceCommand::Modules { id, command } => {
-            say!("{}", identity::modules(&mut rest()?, &id, command).await?);
+            say!("{}", identity::modules(&mut rest()?, &id, command, format).await?);
         }
         DeviceCommand::Simulate(args) => {
             simulate::run(&mut rest()?, &args, &mut |line| say!("{line}")).await?
         }
+        DeviceCommand::Export(args) => {
+            let count = export::run(&mut rest()?, &args).await?;
+            progress!("identities exported: {count}");
+        }
+        DeviceCommand::Import(args) => import::run(&mut rest()?, &args, &mut |line| say!("{line}")).await?,
+        DeviceCommand::Health(args) => health::of_device(&rest()?, &args, &mut |text| say!("{text}")).await?,
+        DeviceCommand::History(args) => history::run(&rest()?, &args).await?,
+        DeviceCommand::Trouble(args) => health::of_fleet(&rest()?, &args, &mut |text| say!("{text}")).await?,
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ use http::header::IF_NONE_MATCH;
 use serde_json::{Map, Value, json};
 
 use crate::hub::HubArgs;
-use crate::output;
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs, json_input};
 
@@ -182,22 +182,24 @@ fn object(text: &str) -> Result<Map<String, Value>, String> {
     }
 }
 
-pub(crate) async fn run(context: &ContextArgs, args: EnrollArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &ContextArgs, args: EnrollArgs, format: Format) -> Result<(), CliError> {
     let rest = &mut Rest::new(args.hub.find(context)?);
     match args.command {
         Command::Group { id, ca, fields } => {
             let references = pair("--ca", ca.into_iter().map(Value::from).collect())?;
             let attestation =
                 references.map(|names| json!({ "type": "x509", "x509": { "caReferences": names } }));
-            enroll(rest, [GROUPS, &id], &fields, ("attestation", attestation)).await?;
+            enroll(rest, [GROUPS, &id], &fields, ("attestation", attestation), format).await?;
         }
         Command::Device { id, device_id, fields } => {
-            enroll(rest, [INDIVIDUALS, &id], &fields, ("deviceId", device_id.map(Value::from))).await?;
+            enroll(rest, [INDIVIDUALS, &id], &fields, ("deviceId", device_id.map(Value::from)), format)
+                .await?;
         }
         Command::Issuer(args) => say!("{}", issuer::run(rest, &args).await?),
-        Command::List(format) => list::enrollments(rest, &format).await?,
+        Command::List(options) => list::enrollments(rest, &options).await?,
         Command::Show(target) => {
-            say!("{:#}", rest.call(Call::new(Method::GET, &target.path())).await?.json()?)
+            let enrollment = rest.call(Call::new(Method::GET, &target.path())).await?.json()?;
+            say!("{}", format.document(format!("{enrollment:#}")));
         }
         Command::Disable(target) => set_status(rest, &target, "disabled").await?,
         Command::Enable(target) => set_status(rest, &target, "enabled").await?,
@@ -206,22 +208,22 @@ pub(crate) async fn run(context: &ContextArgs, args: EnrollArgs) -> Result<(), C
             say!("deleted {}", name(target.path()));
         }
         Command::Key { id, group, secondary } => {
-            say!("{}", output::single("key", &key(rest, &Target { id, group }, secondary).await?))
+            say!("{}", format.single("key", &key(rest, &Target { id, group }, secondary).await?))
         }
         Command::RotateKey(target) => rotate_key(rest, &target).await?,
         Command::Scope => {
             let (host, scopes) = scopes(rest).await?;
             let data = json!({ "hostName": host, "scopes": scopes });
-            say!("{}", output::text_or_json(&scopes.join("\n"), &data));
+            say!("{}", format.text_or_json(&scopes.join("\n"), &data));
         }
-        Command::Registrations { group, format } => {
-            list::registrations(rest, group.as_deref(), &format).await?
+        Command::Registrations { group, format: options } => {
+            list::registrations(rest, group.as_deref(), &options).await?
         }
         Command::DeleteRegistration { id } => {
             rest.call(Call::new(Method::DELETE, &["registrations", &id])).await?;
             say!("deleted the registration {id}");
         }
-        Command::Refusals(format) => list::refusals(rest, &format).await?,
+        Command::Refusals(options) => list::refusals(rest, &options).await?,
     }
     Ok(())
 }
@@ -321,6 +323,7 @@ async fn enroll(
     path: [&str; 2],
     fields: &Fields,
     own: (&str, Option<Value>),
+    format: Format,
 ) -> Result<(), CliError> {
     let stored = rest.find(Call::new(Method::GET, &path)).await?.map(|reply| reply.json()).transpose()?;
     let verb = if stored.is_some() { "changed" } else { "created" };
@@ -330,11 +333,11 @@ async fn enroll(
         enrollment[field] = value;
     }
     put(rest, path, &enrollment).await?;
-    if !output::is_json() {
+    if !format.is_json() {
         say!("{verb} {}", name(path));
     }
     let (host, scopes) = scopes(rest).await?;
-    if !output::print_json(&json!({ "id": path[1], "hostName": host, "scopes": scopes })) {
+    if !format.print_json(&json!({ "id": path[1], "hostName": host, "scopes": scopes })) {
         say!("devices register at {host} with the ID scope {}", scopes.join(" or "));
     }
     Ok(())

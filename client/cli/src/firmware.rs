@@ -6,12 +6,12 @@ mod updates;
 
 use clap::Subcommand;
 
+use crate::output::Format;
 use crate::table::{cell, table};
 use crate::{CliError, ContextArgs};
 
 /// Commands for firmware updates.
 #[derive(Subcommand, Debug)]
-#[non_exhaustive]
 pub enum FirmwareCommand {
     /// Signs, uploads and removes firmware updates.
     Update(updates::UpdateArgs),
@@ -24,10 +24,10 @@ impl FirmwareCommand {
     ///
     /// # Errors
     /// The cause of the failure, with a hint.
-    pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
+    pub async fn run(self, context: &ContextArgs, format: Format) -> Result<(), CliError> {
         match self {
-            FirmwareCommand::Update(args) => updates::run(context, args).await,
-            FirmwareCommand::Rollout(args) => rollouts::run(context, args).await,
+            FirmwareCommand::Update(args) => updates::run(context, args, format).await,
+            FirmwareCommand::Rollout(args) => rollouts::run(context, args, format).await,
         }
     }
 }

@@ -46,7 +46,7 @@ pub struct HubArgs {
     #[arg(long, global = true, value_name = "NAME")]
     pub policy: Option<String>,
     /// The CA certificate (PEM) that verifies the hub. Default: the CA in the context directory, or else the system's CAs.
-    #[arg(long = "ca-file", alias = "authority", global = true, value_name = "FILE")]
+    #[arg(long = "ca-file", global = true, value_name = "FILE")]
     pub authority: Option<PathBuf>,
     /// The address to connect to. Default: the hub's host name, with the port in `hub.json` or 443. `:PORT` changes
     /// only the port.

@@ -30,10 +30,11 @@ use tokio::time::{Instant, sleep};
 
 use self::channel::Channel;
 use crate::hub::HubArgs;
+use crate::output::Format;
 use crate::permissions::{self, PermissionsArgs};
 use crate::rest::{Call, Rest};
 use crate::user_files::read_file;
-use crate::{CliError, ContextArgs, json_input, output};
+use crate::{CliError, ContextArgs, json_input};
 
 /// The version in what `show` prints, so that a file knows what it was made from. No name begins with a `$`.
 pub(crate) const VERSION: &str = "$version";
@@ -71,17 +72,15 @@ pub enum HubNounCommand {
     /// Lists the devices that currently send the most, with their rates per second.
     #[command(after_help = "Example: fleetline hub top
       `fleetline hub settings set limits device.messages=100` sets a rate limit for each device.")]
-    #[command(name = "top", alias = "loudest")]
-    Loudest,
+    Top,
     /// Rotates a policy's key and prints its new connection string.
     #[command(after_help = "Example: fleetline hub rotate-key service
       The current primary key becomes the secondary key, so the old connection string works until the next
       rotation. If a key was stolen, rotate twice.")]
-    #[command(name = "rotate-key", alias = "roll-key")]
-    RollKey {
+    RotateKey {
         /// The policy.
         // Under the id `policy`, clap would also give the value to the global `--policy`.
-        #[arg(id = "rolled_policy", value_name = "POLICY")]
+        #[arg(id = "rotated_policy", value_name = "POLICY")]
         policy: String,
     },
     /// Verifies a device CA by proof of possession. Its certificates are rejected until it is verified.
@@ -90,8 +89,7 @@ pub enum HubNounCommand {
   fleetline hub verify-ca plant
       Generates a verification code, and shows how to sign a certificate with it.
   fleetline hub verify-ca plant proof.pem")]
-    #[command(name = "verify-ca", alias = "prove")]
-    Prove {
+    VerifyCa {
         /// The CA's name in the setting `authorities`.
         name: String,
         /// The verification certificate (PEM). Without it, the command generates a new verification code.
@@ -174,15 +172,15 @@ pub(crate) struct Stored {
     pub(crate) version: u64,
 }
 
-pub(crate) async fn run(context: &ContextArgs, args: HubNounArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &ContextArgs, args: HubNounArgs, format: Format) -> Result<(), CliError> {
     if let HubNounCommand::Settings(HubSettingsCommand::Show(ShowArgs { name, form: true, .. })) =
         &args.command
     {
-        say!("{}", form(name));
+        say!("{}", form(name, format));
         return Ok(());
     }
     let mut rest = Rest::new(args.hub.find(context)?);
-    execute(&mut rest, args.command, &mut |line| say!("{line}")).await
+    execute(&mut rest, args.command, &mut |line| say!("{}", format.document(line)), format).await
 }
 
 /// Does what a command says; gives lines to `out`.
@@ -190,20 +188,21 @@ async fn execute(
     rest: &mut Rest,
     command: HubNounCommand,
     out: &mut impl FnMut(String),
+    format: Format,
 ) -> Result<(), CliError> {
-    use HubNounCommand::{EndSessions, Loudest, Permissions, Prove, RollKey, Settings};
+    use HubNounCommand::{EndSessions, Permissions, RotateKey, Settings, Top, VerifyCa};
     match command {
-        Prove { name, certificate } => out(prove(rest, &name, certificate.as_deref()).await?),
-        Permissions(args) => out(permissions::describe(rest, &args).await?),
+        VerifyCa { name, certificate } => out(verify_ca(rest, &name, certificate.as_deref(), format).await?),
+        Permissions(args) => out(permissions::describe(rest, &args, format).await?),
         EndSessions => {
             // Sessions and cached keys are bound to the setting's version.
             let stored = read(rest, &OIDC).await?;
             Channel::Https.store(rest, &OIDC, &stored, false).await?;
             out("all OIDC sessions have ended".to_owned());
         }
-        Loudest => out(loudest(rest).await?),
-        RollKey { policy } => out(output::single("connectionString", &roll_key(rest, &policy).await?)),
-        Settings(HubSettingsCommand::List) if output::is_json() => {
+        Top => out(top_senders(rest, format).await?),
+        RotateKey { policy } => out(format.single("connectionString", &rotate_key(rest, &policy).await?)),
+        Settings(HubSettingsCommand::List) if format.is_json() => {
             let mut rows = Vec::new();
             for setting in SETTINGS {
                 let Stored { version, .. } = read(rest, setting).await?;
@@ -223,19 +222,19 @@ async fn execute(
                 out(format!("{:<14} {version:>7}  {}{alias}", setting.name, setting.purpose));
             }
         }
-        Settings(HubSettingsCommand::Show(args)) if args.form => out(form(args.name)),
+        Settings(HubSettingsCommand::Show(args)) if args.form => out(form(args.name, format)),
         Settings(HubSettingsCommand::Show(args)) => {
-            out(show(Channel::open(rest, args.name).await?.1, &args)?)
+            out(show(Channel::open(rest, args.name).await?.1, &args, format)?)
         }
         Settings(HubSettingsCommand::Set(args)) => out(set(rest, &args).await?),
     }
     Ok(())
 }
 
-/// A line for each device; the loudest first.
-async fn loudest(rest: &mut Rest) -> Result<String, CliError> {
+/// A line for each device, the highest rate first.
+async fn top_senders(rest: &mut Rest, format: Format) -> Result<String, CliError> {
     let found = rest.call(Call::new(Method::GET, &["hub", "loudest"])).await?.json()?;
-    if output::is_json() {
+    if format.is_json() {
         return Ok(found.to_string());
     }
     let line = |device: &Value| {
@@ -267,13 +266,13 @@ pub(crate) async fn read(rest: &mut Rest, setting: &Setting) -> Result<Stored, C
     Ok(Stored { value: reply.json()?, version })
 }
 
-fn show(stored: Stored, args: &ShowArgs) -> Result<String, CliError> {
+fn show(stored: Stored, args: &ShowArgs, format: Format) -> Result<String, CliError> {
     let mut value = if args.keys { stored.value } else { args.name.without_keys(&stored.value) };
     if let Some(part) = &args.part {
         let (names, _) = part_of(args.name, part)?;
         let found = names.iter().try_fold(&value, |value, name| value.get(name));
         return match found {
-            Some(Value::String(text)) if !output::is_json() => Ok(text.trim_end().to_owned()),
+            Some(Value::String(text)) if !format.is_json() => Ok(text.trim_end().to_owned()),
             Some(value) => Ok(format!("{value:#}")),
             None => Err(CliError::Failed(format!(
                 "{} has no {part}{}",
@@ -528,7 +527,7 @@ fn draw_key() -> Result<String, CliError> {
 }
 
 /// Gives a policy a new primary key; the one before stays good as its secondary key. Gives the connection string.
-async fn roll_key(rest: &mut Rest, name: &str) -> Result<String, CliError> {
+async fn rotate_key(rest: &mut Rest, name: &str) -> Result<String, CliError> {
     let setting = find("policies").ok_or_else(|| CliError::Failed("there are no policies".to_owned()))?;
     let Stored { mut value, version } = read(rest, setting).await?;
     let known = value.as_object().map(|all| all.keys().cloned().collect::<Vec<_>>().join(", "));
@@ -546,7 +545,12 @@ async fn roll_key(rest: &mut Rest, name: &str) -> Result<String, CliError> {
 }
 
 /// Requests a verification code for a CA, or submits the certificate that the CA has signed for that code.
-async fn prove(rest: &mut Rest, authority: &str, certificate: Option<&Path>) -> Result<String, CliError> {
+async fn verify_ca(
+    rest: &mut Rest,
+    authority: &str,
+    certificate: Option<&Path>,
+    format: Format,
+) -> Result<String, CliError> {
     let call = |step| Call::new(Method::POST, &["hub", "authorities", authority, step]);
     let Some(path) = certificate else {
         let answer = rest.call(call("code")).await?.json()?;
@@ -559,17 +563,17 @@ async fn prove(rest: &mut Rest, authority: &str, certificate: Option<&Path>) -> 
 
 Then: fleetline hub verify-ca {authority} proof.pem"
         );
-        return Ok(output::text_or_json(&steps, &json!({ "code": code })));
+        return Ok(format.text_or_json(&steps, &json!({ "code": code })));
     };
     let pem = read_file(path)?;
     rest.call(call("verify").bytes(pem.into())).await?;
     let text = format!("{authority} is verified: devices can authenticate with its certificates");
-    Ok(output::text_or_json(&text, &json!({ "verified": true })))
+    Ok(format.text_or_json(&text, &json!({ "verified": true })))
 }
 
 /// Describes a setting's schema for the terminal.
-fn form(setting: &Setting) -> String {
-    if output::is_json() {
+fn form(setting: &Setting, format: Format) -> String {
+    if format.is_json() {
         return format!("{:#}", setting.json_schema());
     }
     let mut text = format!("{}: {}\n\n", setting.documented_name(), setting.purpose);

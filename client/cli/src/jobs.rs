@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::device::json_argument;
 use crate::hub::HubArgs;
-use crate::output::{self, text_or_json};
+use crate::output::Format;
 use crate::preview::{self, parse_rate};
 use crate::rest::Rest;
 use crate::time::integer;
@@ -140,7 +140,7 @@ struct Schedule {
     yes: bool,
 }
 
-pub(crate) async fn run(context: &ContextArgs, args: JobArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &ContextArgs, args: JobArgs, format: Format) -> Result<(), CliError> {
     let rest = &mut Rest::new(args.hub.find(context)?);
     match args.command {
         JobCommand::Twin { target, desired, tags, schedule } => {
@@ -148,7 +148,7 @@ pub(crate) async fn run(context: &ContextArgs, args: JobArgs) -> Result<(), CliE
             let mut twin = TwinPatch::default();
             (twin.tags, twin.desired) = (patch("--tags", tags)?, patch("--desired", desired)?);
             let condition = confirm(rest, &target, &schedule).await?;
-            create(rest, NewJob::update_twin(&condition, &twin), &schedule).await
+            create(rest, NewJob::update_twin(&condition, &twin), &schedule, format).await
         }
         JobCommand::Invoke { method, payload, timeout, repeat_unanswered, target, schedule } => {
             let payload = payload.map(|text| json_argument("the payload", &text)).transpose()?;
@@ -156,7 +156,8 @@ pub(crate) async fn run(context: &ContextArgs, args: JobArgs) -> Result<(), CliE
                 .response_timeout(Duration::from_secs(timeout.into()));
             let condition = confirm(rest, &target, &schedule).await?;
             let job = NewJob::invoke(&condition, &call);
-            create(rest, if repeat_unanswered { job.repeat_unanswered() } else { job }, &schedule).await
+            create(rest, if repeat_unanswered { job.repeat_unanswered() } else { job }, &schedule, format)
+                .await
         }
         JobCommand::List { status, json } => list(rest, status.as_deref(), json).await,
         JobCommand::Show { job, json } => {
@@ -164,8 +165,8 @@ pub(crate) async fn run(context: &ContextArgs, args: JobArgs) -> Result<(), CliE
             say!("{}", if json { format!("{job:#}") } else { show::details(rest, &job).await });
             Ok(())
         }
-        JobCommand::Cancel { job } => cancel(rest, &job).await,
-        JobCommand::Retry { job, schedule } => retry(rest, &job, &schedule).await,
+        JobCommand::Cancel { job } => cancel(rest, &job, format).await,
+        JobCommand::Retry { job, schedule } => retry(rest, &job, &schedule, format).await,
     }
 }
 
@@ -181,7 +182,7 @@ async fn confirm(rest: &mut Rest, target: &Target, schedule: &Schedule) -> Resul
     Ok(if target.modules { format!("FROM {source} WHERE {condition}") } else { condition.clone() })
 }
 
-async fn retry(rest: &mut Rest, id: &str, schedule: &Schedule) -> Result<(), CliError> {
+async fn retry(rest: &mut Rest, id: &str, schedule: &Schedule, format: Format) -> Result<(), CliError> {
     let old = get(rest, id).await?;
     if old["endTime"].is_null() {
         return Err(CliError::Failed(format!("the job has not finished yet: {}", show::summary(&old))));
@@ -193,7 +194,7 @@ async fn retry(rest: &mut Rest, id: &str, schedule: &Schedule) -> Result<(), Cli
     let is_completed = old["status"] == "completed";
     if failed == 0 && is_completed {
         let text = format!("no device has failed in this job: {}", show::summary(&old));
-        say!("{}", text_or_json(&text, &Value::Null));
+        say!("{}", format.text_or_json(&text, &Value::Null));
         return Ok(());
     }
     if is_completed {
@@ -201,12 +202,17 @@ async fn retry(rest: &mut Rest, id: &str, schedule: &Schedule) -> Result<(), Cli
     } else {
         progress!("failed or uncalled devices: {failed}, and any that the job has not reached");
     }
-    // Uncalled devices don't count: release 0.3.0 didn't ask about them, and a script must not meet a new prompt.
+    // Uncalled devices don't count, because the first job was already confirmed for them.
     preview::confirm_count(count("failedCount")?, schedule.yes)?;
-    create(rest, NewJob::retry(&Job::from(old)), schedule).await
+    create(rest, NewJob::retry(&Job::from(old)), schedule, format).await
 }
 
-async fn create(rest: &mut Rest, mut job: NewJob, schedule: &Schedule) -> Result<(), CliError> {
+async fn create(
+    rest: &mut Rest,
+    mut job: NewJob,
+    schedule: &Schedule,
+    format: Format,
+) -> Result<(), CliError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     if let Some(start) = &schedule.start {
         let after =
@@ -228,20 +234,20 @@ async fn create(rest: &mut Rest, mut job: NewJob, schedule: &Schedule) -> Result
         error => error,
     })?;
     let text = format!("created job {id}");
-    if schedule.wait && output::is_json() {
+    if schedule.wait && format.is_json() {
         // The only JSON document is the finished job.
         progress!("{text}");
     } else {
-        say!("{}", text_or_json(&text, created.json()));
+        say!("{}", format.text_or_json(&text, created.json()));
     }
     if schedule.wait {
-        return wait(rest, &id).await;
+        return wait(rest, &id, format).await;
     }
     progress!("hint: `fleetline job show {id}` shows its progress");
     Ok(())
 }
 
-async fn wait(rest: &mut Rest, id: &str) -> Result<(), CliError> {
+async fn wait(rest: &mut Rest, id: &str, format: Format) -> Result<(), CliError> {
     let mut failures = 0;
     let mut shown = String::new();
     loop {
@@ -257,7 +263,7 @@ async fn wait(rest: &mut Rest, id: &str) -> Result<(), CliError> {
         failures = 0;
         let failed = &job["deviceJobStatistics"]["failedCount"];
         if job["endTime"].is_string() && failed.is_u64() {
-            if !output::print_json(&job) {
+            if !format.print_json(&job) {
                 say!("{}", show::details(rest, &job).await);
             }
             let has_succeeded = job["status"] == "completed" && *failed == 0;
@@ -273,7 +279,7 @@ async fn wait(rest: &mut Rest, id: &str) -> Result<(), CliError> {
     }
 }
 
-async fn cancel(rest: &mut Rest, id: &str) -> Result<(), CliError> {
+async fn cancel(rest: &mut Rest, id: &str, format: Format) -> Result<(), CliError> {
     let job = rest.client().cancel_job(id).await?.into_json();
     if job["status"] == "running" {
         return Err(CliError::Failed(format!(
@@ -281,7 +287,7 @@ async fn cancel(rest: &mut Rest, id: &str) -> Result<(), CliError> {
             show::summary(&job)
         )));
     }
-    say!("{}", text_or_json(&show::summary(&job), &job));
+    say!("{}", format.text_or_json(&show::summary(&job), &job));
     Ok(())
 }
 
@@ -311,7 +317,7 @@ mod tests {
         let job = r#"{"status":"running","deviceJobStatistics":{"succeededCount":0,"failedCount":0}}"#;
         let hub = FakeHub::start(vec![fake_response(200, job)]).await;
         let schedule = Schedule { id: None, start: None, within: None, rate: None, wait: false, yes: true };
-        let error = retry(&mut hub.rest(), "j", &schedule).await.unwrap_err();
+        let error = retry(&mut hub.rest(), "j", &schedule, Format::Text).await.unwrap_err();
         assert!(error.to_string().contains("has not finished yet"), "{error}");
     }
 
@@ -321,7 +327,7 @@ mod tests {
             "deviceJobStatistics":{"deviceCount":5000,"succeededCount":0,"failedCount":1000}}"#;
         let mut hub = FakeHub::start(vec![fake_response(200, job), fake_response(200, "{}")]).await;
         let schedule = Schedule { id: None, start: None, within: None, rate: None, wait: false, yes: false };
-        retry(&mut hub.rest(), "j", &schedule).await.unwrap();
+        retry(&mut hub.rest(), "j", &schedule, Format::Text).await.unwrap();
         hub.asked().await;
         assert_eq!(hub.asked().await.json()["retryOf"], "j");
     }

@@ -21,9 +21,7 @@ pub(crate) async fn read(context: &ContextArgs, stream: Option<&str>, group: Opt
             call = call.query(name, value);
         }
     }
-    // Earlier releases don't have the route.
-    let reply = Rest::new(hub).find(call).await;
-    match reply.and_then(|reply| reply.map_or(Ok(Value::Null), |reply| reply.json())) {
+    match Rest::new(hub).call(call).await.and_then(|reply| reply.json()) {
         Ok(answer) => {
             if answer["more"] == true {
                 progress!("only the most recently used Kafka groups are listed");

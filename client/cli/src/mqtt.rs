@@ -10,7 +10,6 @@ mod stored;
 mod try_it;
 
 use std::io::Read;
-use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use fleetline_client::rest::HistoryQuery;
@@ -19,14 +18,13 @@ use http::Method;
 use serde_json::Value;
 
 use self::clients::ClientCommand;
-pub use self::clients::{CreateMqttClientArgs, MqttClientCommand};
 use self::import::ImportArgs;
+use self::rules::MqttRuleCommand;
 use crate::history::{self, HistoryArgs, Subject};
 use crate::hub::HubArgs;
-use crate::output::Details;
+use crate::output::{Details, Format};
 use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs};
-pub use rules::{MqttRuleCommand, RuleTarget};
 
 /// Commands for the MQTT broker.
 #[derive(Args, Debug)]
@@ -34,12 +32,11 @@ pub struct MqttArgs {
     #[command(flatten)]
     hub: HubArgs,
     #[command(subcommand)]
-    command: AnyCommand,
+    command: MqttCommand,
 }
 
-/// All commands. New ones go here, because a new variant of the public [`MqttCommand`] would break programs that match on it.
 #[derive(Subcommand, Debug)]
-enum AnyCommand {
+enum MqttCommand {
     /// Creates, changes, shows and deletes clients.
     #[command(subcommand)]
     Client(ClientCommand),
@@ -50,34 +47,6 @@ enum AnyCommand {
 Users keep their passwords. The import checks all files first, changes nothing if it finds an error, and lists what it skips
 or changes. Without --acl, new clients may publish to #, and subscribe to # and $SYS/#.")]
     Import(ImportArgs),
-    #[command(flatten)]
-    Public(Box<MqttCommand>),
-    /// Lists sessions, disconnects a client, or deletes its session.
-    #[command(subcommand)]
-    Session(sessions::SessionCommand),
-    /// Lists, sets and removes topic rules, which spread the topics below one prefix over the partitions.
-    #[command(subcommand)]
-    Rule(MqttRuleCommand),
-    /// Lists the stored messages of one topic.
-    #[command(after_help = "Examples:
-  fleetline mqtt history site/b/meter --since 1h
-  fleetline mqtt history site/b/meter --field kw --step 15m --csv
-
-Messages with QoS 0 are usually not stored.")]
-    History {
-        /// The topic, without wildcards.
-        topic: String,
-        #[command(flatten)]
-        options: HistoryArgs,
-    },
-}
-
-/// Commands for the MQTT broker.
-#[derive(Subcommand, Debug)]
-pub enum MqttCommand {
-    /// The basic commands for clients. The command line parses a superset of them.
-    #[command(skip)]
-    Client(MqttClientCommand),
     /// Lists sessions, with their connection state, their backlog and their subscriptions.
     Sessions {
         /// Start at this client ID. A list has up to 1,000 rows.
@@ -118,39 +87,36 @@ pub enum MqttCommand {
         #[arg(long)]
         retain: bool,
     },
-    /// An import with default options. The command line parses a superset of it.
-    #[command(skip)]
-    Import {
-        /// Mosquitto's password file.
-        passwords: Option<PathBuf>,
-        /// An ACL file.
-        acl: Option<PathBuf>,
-        /// A user file of EMQX, CSV or JSON.
-        emqx: Option<PathBuf>,
+    /// Lists sessions, disconnects a client, or deletes its session.
+    #[command(subcommand)]
+    Session(sessions::SessionCommand),
+    /// Lists, sets and removes topic rules, which spread the topics below one prefix over the partitions.
+    #[command(subcommand)]
+    Rule(MqttRuleCommand),
+    /// Lists the stored messages of one topic.
+    #[command(after_help = "Examples:
+  fleetline mqtt history site/b/meter --since 1h
+  fleetline mqtt history site/b/meter --field kw --step 15m --csv
+
+Messages with QoS 0 are usually not stored.")]
+    History {
+        /// The topic, without wildcards.
+        topic: String,
+        #[command(flatten)]
+        options: HistoryArgs,
     },
 }
 
-pub(crate) async fn run(context: &ContextArgs, args: MqttArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &ContextArgs, args: MqttArgs, format: Format) -> Result<(), CliError> {
     let mut rest = Rest::new(args.hub.find(context)?);
-    let command = match args.command {
-        AnyCommand::Client(command) => return clients::run(&mut rest, &args.hub, context, command).await,
-        AnyCommand::Import(import) => return import::run(&mut rest, &import).await,
-        AnyCommand::Public(command) => *command,
-        AnyCommand::Session(command) => return sessions::run(&mut rest, command).await,
-        AnyCommand::History { topic, options } => {
-            return history::run(&rest, HistoryQuery::topic(&topic), Subject::Topic, &options).await;
-        }
-        AnyCommand::Rule(command) => return rules::run(&mut rest, command).await,
-    };
-    match command {
-        MqttCommand::Client(command) => {
-            clients::run(&mut rest, &args.hub, context, ClientCommand::Basic(Box::new(command))).await
-        }
-        MqttCommand::Sessions { from } => sessions::list(&mut rest, &from, Details::Stderr).await,
-        MqttCommand::Slow => slow(&mut rest).await,
-        MqttCommand::Retained { filter } => list_retained(&mut rest, &filter).await,
+    match args.command {
+        MqttCommand::Client(command) => clients::run(&mut rest, &args.hub, context, command, format).await,
+        MqttCommand::Import(import) => import::run(&mut rest, &import).await,
+        MqttCommand::Sessions { from } => sessions::list(&mut rest, &from, Details::Stderr, format).await,
+        MqttCommand::Slow => slow(&mut rest, format).await,
+        MqttCommand::Retained { filter } => list_retained(&mut rest, &filter, format).await,
         MqttCommand::Subscribe { filter, retained, count } => {
-            subscribe(&mut rest, &filter, retained, count).await
+            subscribe(&mut rest, &filter, retained, count, format).await
         }
         MqttCommand::Publish { topic, message, retain } => {
             let payload = match message {
@@ -167,22 +133,22 @@ pub(crate) async fn run(context: &ContextArgs, args: MqttArgs) -> Result<(), Cli
             rest.call(call.bytes(payload.into())).await?;
             Ok(())
         }
-        MqttCommand::Import { passwords, acl, emqx } => {
-            let import =
-                ImportArgs { passwords, emqx, acl: acl.into_iter().collect(), ..ImportArgs::default() };
-            import::run(&mut rest, &import).await
+        MqttCommand::Session(command) => sessions::run(&mut rest, command, format).await,
+        MqttCommand::Rule(command) => rules::run(&mut rest, command, format).await,
+        MqttCommand::History { topic, options } => {
+            history::run(&rest, HistoryQuery::topic(&topic), Subject::Topic, &options).await
         }
     }
 }
 
 /// Prints all retained messages that match a filter, page by page.
-async fn list_retained(rest: &mut Rest, filter: &str) -> Result<(), CliError> {
+async fn list_retained(rest: &mut Rest, filter: &str, format: Format) -> Result<(), CliError> {
     let first = || Call::new(Method::GET, &["hub", "mqtt", "retained"]).query("filter", filter);
     let mut next = Some(first());
     while let Some(call) = next.take() {
         for row in rest.call(call).await?.json()?.as_array().into_iter().flatten() {
             let text = |name: &str| escape::line(row[name].as_str().unwrap_or_default());
-            if !crate::output::print_json(row) {
+            if !format.print_json(row) {
                 say!("{} {}", text("topic"), text("payload"));
             }
             next = row["continuation"].as_str().map(|place| first().query("continuation", place));
@@ -191,9 +157,9 @@ async fn list_retained(rest: &mut Rest, filter: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn slow(rest: &mut Rest) -> Result<(), CliError> {
+async fn slow(rest: &mut Rest, format: Format) -> Result<(), CliError> {
     let rows = rest.call(Call::new(Method::GET, &["hub", "mqtt", "slow"])).await?.json()?;
-    if crate::output::print_json(&rows) {
+    if format.print_json(&rows) {
         return Ok(());
     }
     let rows = rows.as_array().map(Vec::as_slice).unwrap_or_default();
@@ -214,6 +180,7 @@ async fn subscribe(
     filter: &str,
     retained: bool,
     count: Option<u64>,
+    format: Format,
 ) -> Result<(), CliError> {
     let call = Call::new(Method::GET, &["hub", "mqtt", "messages"]).query("filter", filter);
     let call = if retained { call.query("retained", "true") } else { call };
@@ -223,7 +190,7 @@ async fn subscribe(
         if let Ok(message) = serde_json::from_str::<Value>(line) {
             let text = |name: &str| escape::line(message[name].as_str().unwrap_or_default());
             let payload = if message["payload"].is_string() { text("payload") } else { text("base64") };
-            if !crate::output::print_json(&message) {
+            if !format.print_json(&message) {
                 say!("{} {payload}", text("topic"));
             }
             left -= 1;

@@ -14,9 +14,10 @@ use fleetline_settings::checks;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::CliError;
+use crate::output::Format;
 use crate::table::{cell, table};
 use crate::user_files::{in_file, unreadable};
-use crate::{CliError, output};
 
 /// Commands on named contexts.
 #[derive(Subcommand, Debug)]
@@ -159,13 +160,13 @@ impl NamedContexts {
         Ok(())
     }
 
-    fn list(&self) {
+    fn list(&self, format: Format) {
         let row = |(name, directory): (&String, &PathBuf)| {
             let is_current = self.current.as_ref() == Some(name);
             json!({ "name": name, "directory": directory.display().to_string(), "current": is_current })
         };
         let rows: Vec<Value> = self.directories.iter().map(row).collect();
-        if !output::print_json(&rows) {
+        if !format.print_json(&rows) {
             let cells = |row: &Value| {
                 let mark = if row["current"] == true { "yes" } else { "" };
                 [cell(&row["name"]), mark.to_owned(), cell(&row["directory"])]
@@ -184,12 +185,12 @@ impl ContextCommand {
     ///
     /// # Errors
     /// The name is invalid or unknown, or the file of names can't be read or written.
-    pub fn run(self) -> Result<(), CliError> {
+    pub fn run(self, format: Format) -> Result<(), CliError> {
         const LOCAL: &str = "commands now use the hub on this machine";
         let mut contexts = NamedContexts::read()?;
         let message = match self {
             ContextCommand::List => {
-                contexts.list();
+                contexts.list(format);
                 return Ok(());
             }
             ContextCommand::Create { name, directory } => {

@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 
 use crate::consumer_groups::GroupCommand;
 use crate::hub::HubArgs;
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::stream::{self, StreamCommand};
 use crate::table::{cell, facts, items, table, table_of};
@@ -131,11 +132,11 @@ impl StreamArgs {
     ///
     /// # Errors
     /// The cause of the failure, with a hint.
-    pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
+    pub async fn run(self, context: &ContextArgs, format: Format) -> Result<(), CliError> {
         let name = self.stream.as_deref();
         match self.command {
-            Command::Records(command) => stream::run(context, name, command).await,
-            Command::Group(command) => command.run(context, name).await,
+            Command::Records(command) => stream::run(context, name, command, format).await,
+            Command::Group(command) => command.run(context, name, format).await,
             Command::Manage(_) if self.stream.is_some() => Err(CliError::Usage(
                 "this command has no --stream: give the stream's name as its argument".to_owned(),
             )),

@@ -1,14 +1,12 @@
-//! The output format of the running command, for commands without a field `json` in their arguments.
+//! Prints the results and the progress of commands.
 //!
-//! The binary adds `--output` to the commands, and sets the format once. It is global because the released argument types can't
-//! gain a field. Without [`set`], every command prints as it does by default.
+//! The binary adds `--output` to the commands, and passes the chosen [`Format`] to those without a `--json` of their own.
 
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
 
 use fleetline_saved::escape;
 use serde::Serialize;
@@ -18,49 +16,48 @@ use crate::table::{cell, table};
 
 /// How a command's data is printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Format {
+    /// As the command prints it by default.
+    Text,
     /// As JSON.
     Json,
     /// A JSON document becomes a table with a row for each value.
     Fields,
 }
 
-static FORMAT: OnceLock<Format> = OnceLock::new();
-
-/// Chooses the format for this process. Only the first call counts.
-pub fn set(format: Format) {
-    FORMAT.get_or_init(|| format);
-}
-
-/// Whether the user has asked for JSON.
-pub fn is_json() -> bool {
-    FORMAT.get() == Some(&Format::Json)
-}
-
-/// Prints a command's data as one line of JSON, if the user has asked for that. Returns whether it has.
-pub fn print_json(data: &impl Serialize) -> bool {
-    if is_json() {
-        print(&json!(data).to_string());
+impl Format {
+    /// Whether the user has asked for JSON.
+    pub fn is_json(self) -> bool {
+        self == Format::Json
     }
-    is_json()
-}
 
-/// The text of a result, or its data as one line of JSON if the user has asked for that.
-pub fn text_or_json(text: &str, data: &Value) -> String {
-    if is_json() { data.to_string() } else { text.to_owned() }
-}
+    /// Prints a command's data as one line of JSON, if the user has asked for that. Returns whether it has.
+    pub fn print_json(self, data: &impl Serialize) -> bool {
+        if self.is_json() {
+            print(&json!(data).to_string());
+        }
+        self.is_json()
+    }
 
-/// A result that is a single value, or a JSON object with that value as `field` if the user has asked for JSON.
-pub(crate) fn single(field: &str, value: &str) -> String {
-    text_or_json(value, &json!({ field: value }))
+    /// The text of a result, or its data as one line of JSON if the user has asked for that.
+    pub fn text_or_json(self, text: &str, data: &Value) -> String {
+        if self.is_json() { data.to_string() } else { text.to_owned() }
+    }
+
+    /// A result that is a single value, or a JSON object with that value as `field` if the user has asked for JSON.
+    pub(crate) fn single(self, field: &str, value: &str) -> String {
+        self.text_or_json(value, &json!({ field: value }))
+    }
+
+    /// A result as it is, or as a table if it is a JSON object and the user has asked for a table.
+    pub(crate) fn document(self, text: String) -> String {
+        if self == Format::Fields { fields(&text).unwrap_or(text) } else { text }
+    }
 }
 
 /// Prints a line with its control characters escaped. A closed standard output is not an error.
 pub fn print(line: &str) {
-    let converted = if FORMAT.get() == Some(&Format::Fields) { fields(line) } else { None };
-    let line = format!("{}\n", converted.as_deref().unwrap_or(line));
-    drop(std::io::stdout().write_all(escape::text(&line).as_bytes()));
+    drop(std::io::stdout().write_all(escape::text(&format!("{line}\n")).as_bytes()));
 }
 
 /// Prints progress or a warning to standard error. Unlike `eprintln!`, it doesn't panic if that is closed (`2>&1 | head`).
@@ -68,8 +65,8 @@ pub fn progress(line: impl std::fmt::Display) {
     drop(writeln!(std::io::stderr(), "{line}"));
 }
 
-/// Where a command prints details beyond the lines that scripts of release 0.3.0 expect. The commands that this release had
-/// keep their standard output, and their newer spellings print everything there.
+/// Where a command prints details beyond its plain list. `mqtt sessions` and `stream groups` keep their standard output
+/// simple for scripts, while `mqtt session list` and `stream group list` print everything there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Details {
     Stdout,
@@ -141,9 +138,11 @@ mod tests {
 
     #[test]
     fn a_document_becomes_a_row_for_each_value() {
-        let table = fields(r#"{"a": {"b": "x\ny", "c": [1]}, "d": {}}"#).unwrap();
+        let text = r#"{"a": {"b": "x\ny", "c": [1]}, "d": {}}"#;
+        assert_eq!(Format::Text.document(text.to_owned()), text);
+        let table = Format::Fields.document(text.to_owned());
         let rows: Vec<&str> = table.lines().collect();
         assert_eq!((rows.len(), rows[0], rows[2], rows[3]), (4, "FIELD  VALUE", "a.c    [1]", "d      {}"));
-        assert_eq!(fields("deleted"), None);
+        assert_eq!(Format::Fields.document("deleted".to_owned()), "deleted");
     }
 }

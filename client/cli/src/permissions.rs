@@ -4,8 +4,9 @@ use clap::Args;
 use http::Method;
 use serde_json::Value;
 
+use crate::output::Format;
 use crate::table::items;
-use crate::{Call, CliError, Rest, output};
+use crate::{Call, CliError, Rest};
 
 /// The arguments of `hub permissions`.
 #[derive(Args, Debug)]
@@ -17,7 +18,11 @@ pub struct PermissionsArgs {
     all: bool,
 }
 
-pub(crate) async fn describe(rest: &mut Rest, args: &PermissionsArgs) -> Result<String, CliError> {
+pub(crate) async fn describe(
+    rest: &mut Rest,
+    args: &PermissionsArgs,
+    format: Format,
+) -> Result<String, CliError> {
     let path: &[&str] = if args.all || args.name.is_some() {
         &["hub", "permissions", "all"]
     } else {
@@ -32,7 +37,7 @@ pub(crate) async fn describe(rest: &mut Rest, args: &PermissionsArgs) -> Result<
             "{name} is neither a policy nor a mapped claim value\nhint: {hint}"
         )));
     }
-    Ok(output::text_or_json(&found.iter().map(text).collect::<Vec<_>>().join("\n\n"), &found.into()))
+    Ok(format.text_or_json(&found.iter().map(text).collect::<Vec<_>>().join("\n\n"), &found.into()))
 }
 
 fn is_of(permissions: &Value, name: &str) -> bool {

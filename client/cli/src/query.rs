@@ -68,8 +68,9 @@ async fn explain(rest: &mut Rest, query: &str) -> Result<String, CliError> {
     let more = if pages.has_more() { ", and more pages follow" } else { "" };
     let Some((plan, examined)) = first.header("x-fleetline-plan").zip(first.header("x-fleetline-examined"))
     else {
-        let reason = "the policy is limited to devices, or the node has an earlier release";
-        return Ok(format!("plan:           unknown ({reason})\nrows returned:  {rows}{more}"));
+        return Ok(format!(
+            "plan:           unknown (the policy is limited to devices)\nrows returned:  {rows}{more}"
+        ));
     };
     let plan = if plan.is_empty() { "no row can match" } else { plan };
     Ok(format!("plan:           {plan}\nrows examined:  {examined}\nrows returned:  {rows}{more}"))

@@ -21,13 +21,13 @@ use serde_json::{Value, json};
 
 use crate::hub::HubArgs;
 use crate::hub_settings::{self, Stored};
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::table::{cell, items};
 use crate::{CliError, ContextArgs};
 
 /// Commands for message routing.
 #[derive(Subcommand, Debug)]
-#[non_exhaustive]
 pub enum RoutingCommand {
     /// Manages and tests the routes that send messages to endpoints.
     Route(OnHub<routes::RouteCommand>),
@@ -51,13 +51,13 @@ impl RoutingCommand {
     ///
     /// # Errors
     /// The cause of the failure, with a hint.
-    pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
+    pub async fn run(self, context: &ContextArgs, format: Format) -> Result<(), CliError> {
         let (RoutingCommand::Route(OnHub { hub, .. })
         | RoutingCommand::Endpoint(OnHub { hub, .. })
         | RoutingCommand::DeadLetter(OnHub { hub, .. })) = &self;
         let mut rest = Rest::new(hub.find(context)?);
         let output = self.execute(&mut rest).await?;
-        say!("{output}");
+        say!("{}", format.document(output));
         Ok(())
     }
 

@@ -1,11 +1,9 @@
 //! Decides whether a connection string and a context directory name the same hub, by asking both for the hub's ID.
 //!
-//! A node of release 0.4.0 or earlier doesn't report the ID. The issuer of its certificate then stands in for the ID.
-//!
 //! Invariant: another hub has another CA, so the HTTPS certificate is not verified, and the request has no secret. The result
 //! guards against mistakes, and authenticates nobody.
 
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use fleetline_client::ClientContext;
@@ -14,7 +12,6 @@ use fleetline_client::rest::{Credential, Request, RestClient, RestOptions, tls_c
 use http::Method;
 use serde::Deserialize;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
@@ -25,8 +22,6 @@ use crate::{CliError, ContextArgs};
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The REST client signs every request, although `GET /hub/id` needs no credential.
 const PLACEHOLDER: &str = "HostName=none;SharedAccessKeyName=none;SharedAccessKey=none";
-/// The organization of a cluster's built-in CA. The CA's common name is the cluster's ID, also after a rotation.
-const ORGANIZATION: &str = "fleetline";
 
 /// The response of `GET /hub/id`.
 #[derive(Deserialize)]
@@ -40,28 +35,25 @@ struct HubId {
 
 impl HubArgs {
     /// Whether these arguments name the hub of the context. `None` if either side doesn't report its ID within three seconds.
-    /// Blocks the thread. `_public_keys` is ignored.
+    /// Blocks the thread.
     ///
     /// # Errors
     /// The connection string or the address is malformed.
-    pub fn is_hub_of(&self, context: &ContextArgs, _public_keys: &[&str]) -> Result<Option<bool>, CliError> {
+    pub fn is_hub_of(&self, context: &ContextArgs) -> Result<Option<bool>, CliError> {
         if self.connection_string.is_none() && self.https.is_none() {
             return Ok(Some(true));
         }
-        let (https, served) = self.unverified_options(context)?;
+        let https = self.unverified_options(context)?;
         let Ok(native) = ClientContext::read(&context.context) else { return Ok(None) };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (sender, receiver) = mpsc::sync_channel(1);
         // The caller may or may not be in a runtime.
-        std::thread::spawn(move || sender.send(runtime.block_on(have_same_id(https, &served, native))));
+        std::thread::spawn(move || sender.send(runtime.block_on(have_same_id(https, native))));
         Ok(receiver.recv_timeout(TIMEOUT).ok().flatten())
     }
 
     /// The address that a REST command would use. Unlike [`HubArgs::find`], it needs neither a CA nor `hub.json`.
-    fn unverified_options(
-        &self,
-        context: &ContextArgs,
-    ) -> Result<(RestOptions, Arc<AnyCertificate>), CliError> {
+    fn unverified_options(&self, context: &ContextArgs) -> Result<RestOptions, CliError> {
         let named = self.text(&context.context).ok().map(|text| parse(&text)).transpose()?;
         let (host, port) = split_port(self.https.as_deref().unwrap_or_default())?;
         let (name, named_port) = split_port(named.as_ref().map_or(&host, |named| &named.host_name))?;
@@ -70,21 +62,16 @@ impl HubArgs {
 
         let mut tls = Arc::unwrap_or_clone(tls_config(RootCertStore::empty()));
         let schemes = tls.crypto_provider().signature_verification_algorithms.supported_schemes();
-        let served = Arc::new(AnyCertificate { schemes, cluster: OnceLock::new() });
-        tls.dangerous().set_certificate_verifier(served.clone());
+        tls.dangerous().set_certificate_verifier(Arc::new(AnyCertificate { schemes }));
         let mut options = RestOptions::from_parts(name, Arc::new(tls), Credential::of_policy(PLACEHOLDER)?);
         options.addresses = vec![address];
-        Ok((options, served))
+        Ok(options)
     }
 }
 
-async fn have_same_id(https: RestOptions, served: &AnyCertificate, native: ClientContext) -> Option<bool> {
+async fn have_same_id(https: RestOptions, native: ClientContext) -> Option<bool> {
     let response = RestClient::new(https).call_once(&Request::new(Method::GET, &["hub", "id"])).await;
-    let Some(named) = response.ok().and_then(|response| serde_json::from_slice::<HubId>(&response.body).ok())
-    else {
-        let mut trusted = CertificateDer::pem_slice_iter(native.options.authority_pem.as_bytes());
-        return Some(*served.cluster.get()? == trusted.find_map(|der| issuing_cluster(&der.ok()?))?);
-    };
+    let named: HubId = serde_json::from_slice(&response.ok()?.body).ok()?;
     let client = native.connect().await.ok()?;
     let own = client.metadata();
     if own.cluster != named.cluster || own.era != named.era {
@@ -97,33 +84,20 @@ async fn have_same_id(https: RestOptions, served: &AnyCertificate, native: Clien
     Some(origin.zip(named.origin).is_none_or(|(own, named)| own == named))
 }
 
-/// The cluster whose built-in CA has issued a certificate.
-fn issuing_cluster(der: &[u8]) -> Option<String> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-    let issuer = certificate.issuer();
-    issuer.iter_organization().find(|name| name.as_str().is_ok_and(|name| name == ORGANIZATION))?;
-    Some(issuer.iter_common_name().next()?.as_str().ok()?.to_owned())
-}
-
 #[derive(Debug)]
 struct AnyCertificate {
     schemes: Vec<SignatureScheme>,
-    /// The [`issuing_cluster`] of the server's certificate.
-    cluster: OnceLock<String>,
 }
 
 impl ServerCertVerifier for AnyCertificate {
     fn verify_server_cert(
         &self,
-        certificate: &CertificateDer<'_>,
+        _: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some(cluster) = issuing_cluster(certificate) {
-            self.cluster.get_or_init(|| cluster);
-        }
         Ok(ServerCertVerified::assertion())
     }
 

@@ -5,18 +5,19 @@
 
 use clap::{Args, Subcommand};
 
-use crate::{CliError, ContextArgs, output};
+use crate::output::Format;
+use crate::{CliError, ContextArgs};
 
 /// Commands for SignalR hubs.
 #[derive(Args, Debug)]
-pub struct RealtimeArgs {
+pub struct SignalrArgs {
     #[command(subcommand)]
-    command: RealtimeCommand,
+    command: SignalrCommand,
 }
 
 /// Commands for SignalR hubs.
 #[derive(Subcommand, Debug)]
-pub enum RealtimeCommand {
+pub enum SignalrCommand {
     /// Prints the SignalR connection string, for servers and bindings.
     #[command(after_help = "Example:
   export AzureSignalRConnectionString=\"$(fleetline signalr connection-string)\"
@@ -26,10 +27,10 @@ Keep it secret: its access key allows sending to every client of every SignalR h
     ConnectionString,
 }
 
-pub(crate) fn run(context: &ContextArgs, args: &RealtimeArgs) -> Result<(), CliError> {
+pub(crate) fn run(context: &ContextArgs, args: &SignalrArgs, format: Format) -> Result<(), CliError> {
     match args.command {
-        RealtimeCommand::ConnectionString => {
-            say!("{}", output::single("connectionString", &connection_string(context)?))
+        SignalrCommand::ConnectionString => {
+            say!("{}", format.single("connectionString", &connection_string(context)?))
         }
     }
     Ok(())

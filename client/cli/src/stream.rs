@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, stdin};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::output::Details;
+use crate::output::{Details, Format};
 use crate::time::{integer, read_from, show};
 use crate::{CliError, ContextArgs, consumer_groups};
 
@@ -110,6 +110,7 @@ pub(crate) async fn run(
     context: &ContextArgs,
     stream: Option<&str>,
     command: StreamCommand,
+    format: Format,
 ) -> Result<(), CliError> {
     let client = connect(context, stream).await?;
     match command {
@@ -120,7 +121,7 @@ pub(crate) async fn run(
         }
         StreamCommand::Tail(TailArgs { show }) => consume(&client, ReadFrom::Latest, show).await,
         StreamCommand::Groups { group } => {
-            consumer_groups::groups(context, &client, stream, group, Details::Stderr).await
+            consumer_groups::groups(context, &client, stream, group, Details::Stderr, format).await
         }
     }
 }

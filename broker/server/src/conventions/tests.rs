@@ -182,15 +182,15 @@ fn the_help_has_every_command_in_a_group() {
 }
 
 #[test]
-fn standard_names_mean_the_released_commands() {
-    for (standard, released) in [
+fn standard_names_mean_the_same_commands() {
+    for (standard, own) in [
         ("firmware list", "update list"),
         ("configuration delete a", "config remove a"),
         ("function show a", "functions status a"),
         ("certificate list", "client list"),
         ("route update a --endpoint b", "route set a --endpoint b"),
     ] {
-        assert_eq!(parsed(standard).unwrap(), parsed(released).unwrap(), "{standard}");
+        assert_eq!(parsed(standard).unwrap(), parsed(own).unwrap(), "{standard}");
     }
     assert!(parsed("device delete a --yes").is_ok());
 }
@@ -199,20 +199,20 @@ fn standard_names_mean_the_released_commands() {
 fn output_chooses_the_format() {
     let root = program();
     for (line, own_json, format) in [
-        ("device list --output json", true, None),
-        ("device list --output=json --json", true, None),
-        ("device list --output table", false, None),
-        ("workflows --output json list", true, None),
-        ("workflows list --output=json", true, None),
-        ("apply a --check --output json", true, None),
-        ("export --output json", true, None),
-        ("mqtt sessions", false, None),
-        ("mqtt sessions --json", false, Some(Format::Json)),
-        ("mqtt sessions --output json", false, Some(Format::Json)),
-        ("functions invoke a f --output json", false, Some(Format::Json)),
-        ("job retry a --output table", false, None),
-        ("route show a", false, None),
-        ("route show a --output table", false, Some(Format::Fields)),
+        ("device list --output json", true, Format::Text),
+        ("device list --output=json --json", true, Format::Text),
+        ("device list --output table", false, Format::Text),
+        ("workflows --output json list", true, Format::Text),
+        ("workflows list --output=json", true, Format::Text),
+        ("apply a --check --output json", true, Format::Text),
+        ("export --output json", true, Format::Text),
+        ("mqtt sessions", false, Format::Text),
+        ("mqtt sessions --json", false, Format::Json),
+        ("mqtt sessions --output json", false, Format::Json),
+        ("functions invoke a f --output json", false, Format::Json),
+        ("job retry a --output table", false, Format::Text),
+        ("route show a", false, Format::Text),
+        ("route show a --output table", false, Format::Fields),
     ] {
         let matches = parsed(line).unwrap_or_else(|error| panic!("{line}: {error}"));
         let chosen = Chosen::of(&root, &matches);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_client::model::{Metadata, PartitionInfo, Report};
+use fleetline_client::model::{PartitionInfo, Report};
 use fleetline_client::{Admin, NodeId};
 use futures::future::join_all;
 use serde::Deserialize;
@@ -13,8 +13,6 @@ use crate::CliError;
 
 /// The maximum lag of a replica, in entries, at which another replica may be stopped.
 const BEHIND_MAX: u64 = 1_000;
-/// Nodes that know this feature level answer [`Report::Readiness`].
-const REPORTS_READINESS: u32 = 3;
 
 /// A node's answer to [`Report::Readiness`].
 #[derive(Debug, Deserialize)]
@@ -29,17 +27,10 @@ struct Readiness {
 pub(super) enum Run {
     /// The number of times that the node has started.
     Numbered(u64),
-    /// The node answers, but its release doesn't report its starts.
-    Unnumbered,
     /// The node doesn't answer.
     Unknown,
     /// The node is no longer a member.
     Removed,
-}
-
-/// Whether the node's release knows [`Report::Readiness`]. An older node closes the connection when it is asked.
-pub(super) fn reports_readiness(metadata: &Metadata, node: NodeId) -> bool {
-    metadata.release.known.iter().any(|(id, level)| *id == node && *level >= REPORTS_READINESS)
 }
 
 /// The answers of all nodes at one moment.
@@ -52,11 +43,7 @@ impl Survey {
     /// Asks all nodes.
     pub(super) async fn take(admin: &Admin) -> Result<Survey, CliError> {
         let status = gather(admin).await?;
-        let metadata = &status.metadata;
-        let asked = metadata
-            .nodes
-            .iter()
-            .filter(|info| reports_readiness(metadata, info.node) && !status.silent.contains(&info.node));
+        let asked = status.metadata.nodes.iter().filter(|info| !status.silent.contains(&info.node));
         let reports =
             join_all(asked.map(|info| admin.report_of(info.clone(), Report::Readiness, "readiness"))).await;
         let readiness = reports
@@ -70,14 +57,11 @@ impl Survey {
             return Run::Numbered(readiness.starts);
         }
         let metadata = &self.status.metadata;
-        let should_report = reports_readiness(metadata, node);
         // A node that has just joined knows no members yet.
         if !metadata.nodes.is_empty() && !metadata.nodes.iter().any(|info| info.node == node) {
             Run::Removed
-        } else if should_report || metadata.nodes.is_empty() || self.status.silent.contains(&node) {
-            Run::Unknown
         } else {
-            Run::Unnumbered
+            Run::Unknown
         }
     }
 
@@ -108,16 +92,15 @@ mod tests {
     use super::super::tests::{info, metadata};
     use super::*;
 
-    /// Four healthy nodes. Nodes 1 and 2 have a release that reports readiness.
+    /// Four healthy nodes. Nodes 3 and 4 are ready, and the others give these reports.
     fn survey(reports: &[(u64, Option<&str>)]) -> Survey {
-        let mut metadata = metadata(&[], &[1, 2, 3]);
-        metadata.release.known =
-            [(1, 3), (2, 3), (3, 2), (4, 2)].map(|(id, level)| (NodeId(id), level)).into();
+        let metadata = metadata(&[], &[1, 2, 3]);
         let healthy =
             PartitionInfo { learners: Vec::new(), replication_lag: 0, ..info(Some(1), 3, &[1, 2, 3]) };
         let status = summarize(metadata, (1..=4).map(|id| (NodeId(id), Some(vec![healthy.clone()]))));
         let readiness = reports
             .iter()
+            .chain(&[(3, None), (4, None)])
             .map(|(id, reason)| (NodeId(*id), Readiness { starts: 7, not_ready: reason.map(str::to_owned) }));
         Survey { status, readiness: readiness.collect() }
     }
@@ -131,7 +114,7 @@ mod tests {
 
         let no_report = survey(&[(1, None)]);
         assert_eq!(no_report.obstacle(None).unwrap(), "node 2 is down");
-        let runs = [1, 2, 3, 9].map(|id| no_report.run_of(NodeId(id)));
-        assert_eq!(runs, [Run::Numbered(7), Run::Unknown, Run::Unnumbered, Run::Removed]);
+        let runs = [1, 2, 9].map(|id| no_report.run_of(NodeId(id)));
+        assert_eq!(runs, [Run::Numbered(7), Run::Unknown, Run::Removed]);
     }
 }

@@ -8,6 +8,7 @@ use fleetline_client::{Admin, NodeId};
 use serde_json::Value;
 
 use super::decommission;
+use crate::output::Format;
 use crate::{CliError, ContextArgs};
 
 /// How long an eviction with an unknown outcome is retried.
@@ -29,16 +30,16 @@ async fn rows(admin: &Admin, report: Report) -> Result<Value, CliError> {
     serde_json::from_str(&text).map_err(|error| CliError::Failed(format!("answer: {error}")))
 }
 
-pub(super) async fn tokens(admin: &Admin, revoke: Option<String>) -> Result<(), CliError> {
+pub(super) async fn tokens(admin: &Admin, revoke: Option<String>, format: Format) -> Result<(), CliError> {
     if let Some(id) = revoke {
         admin.change(ClusterChange::RevokeToken(id.clone())).await?;
-        if !crate::output::print_json(&serde_json::json!({ "revoked": id })) {
+        if !format.print_json(&serde_json::json!({ "revoked": id })) {
             say!("join token {id} is revoked");
         }
         return Ok(());
     }
     let tokens = rows(admin, Report::JoinTokens).await?;
-    if crate::output::print_json(&tokens) {
+    if format.print_json(&tokens) {
         return Ok(());
     }
     say!("{:<16}  {:<20}  nodes that may join", "id", "until");
@@ -68,7 +69,7 @@ pub(super) async fn check_own(context: &ContextArgs, admin: &Admin, node: u64) -
     }
 }
 
-pub(super) async fn expel(admin: &Admin, node: u64) -> Result<(), CliError> {
+pub(super) async fn evict(admin: &Admin, node: u64) -> Result<(), CliError> {
     decommission::ask(admin, ClusterChange::Expel(NodeId(node)), NodeId(node), EVICT_TIMEOUT).await?;
     say!("node {node} is evicted: it is no longer in any group, and its certificates are refused");
     progress!(
@@ -79,7 +80,11 @@ pub(super) async fn expel(admin: &Admin, node: u64) -> Result<(), CliError> {
     Ok(())
 }
 
-pub(super) async fn authority(admin: &Admin, step: Option<AuthorityStep>) -> Result<(), CliError> {
+pub(super) async fn authority(
+    admin: &Admin,
+    step: Option<AuthorityStep>,
+    format: Format,
+) -> Result<(), CliError> {
     if let Some(step) = step {
         let step = match step {
             AuthorityStep::Begin => RenewalStep::Begin,
@@ -89,7 +94,7 @@ pub(super) async fn authority(admin: &Admin, step: Option<AuthorityStep>) -> Res
         admin.change(ClusterChange::RenewAuthority(step)).await?;
     }
     let rotation = rows(admin, Report::Authority).await?;
-    if !crate::output::print_json(&rotation) {
+    if !format.print_json(&rotation) {
         say!("{}", progress(&rotation));
     }
     Ok(())

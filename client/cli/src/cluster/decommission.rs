@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use fleetline_client::model::{ClusterChange, Metadata};
 use fleetline_client::{Admin, ClientError, HubError, NodeId};
-use fleetline_types::Feature;
 
 use super::status_summary::waiting_for_space;
 use crate::CliError;
@@ -24,7 +23,7 @@ fn most_replicas(metadata: &Metadata) -> usize {
 }
 
 /// Fails if partitions would have fewer replicas without this node. Unlike the cluster's own check, it doesn't count on nodes
-/// that are down, and works below feature level 4.
+/// that are down.
 pub(super) async fn check_replicas(admin: &Admin, node: NodeId) -> Result<(), CliError> {
     for _ in 1..STATUS_ATTEMPTS {
         let metadata = admin.metadata().await?;
@@ -50,28 +49,6 @@ pub(super) fn check_replicas_without(metadata: &Metadata, node: NodeId) -> Resul
          hold them: they would survive fewer failures\nhint: add a node first (`fleetline cluster \
          token`), or confirm with --fewer-replicas",
         node = node.0
-    )))
-}
-
-/// Fails if a node of release 0.3.0 or earlier could delete another copy after the removal. Later releases check this
-/// themselves, but the request goes to the control leader, which may be such a node.
-fn check_earlier_releases(metadata: &Metadata, node: NodeId) -> Result<(), CliError> {
-    let staying: Vec<NodeId> =
-        metadata.nodes.iter().filter(|info| !info.draining).map(|info| info.node).collect();
-    let fullest = most_replicas(metadata);
-    let known = &metadata.release.known;
-    let is_old = |other: &NodeId| {
-        !known.iter().any(|(id, level)| id == other && Feature::ReplicationFactor.is_enabled_at(*level))
-    };
-    let others = metadata.nodes.iter().map(|info| info.node).filter(|other| *other != node);
-    let old: Vec<String> = others.filter(is_old).map(|other| format!("node {}", other.0)).collect();
-    if old.is_empty() || !staying.contains(&node) || staying.len() > fullest {
-        return Ok(());
-    }
-    Err(CliError::Failed(format!(
-        "nothing was changed, because too few nodes would be left for all replicas, and release 0.3.0 or earlier would then \
-         delete another copy\nhint: add a node first (`fleetline cluster token`), or upgrade {}",
-        old.join(", ")
     )))
 }
 
@@ -114,9 +91,6 @@ pub(super) async fn ask(
     node: NodeId,
     wait: Duration,
 ) -> Result<(), CliError> {
-    if matches!(change, ClusterChange::Remove { .. } | ClusterChange::Expel(_)) {
-        check_earlier_releases(&admin.metadata().await?, node)?;
-    }
     let begun = Instant::now();
     let waits = matches!(change, ClusterChange::Remove { force: false, .. });
     let mut asked = false;
@@ -166,19 +140,6 @@ mod tests {
         let mut away = metadata(&[], &[1, 2, 3]);
         away.nodes[3].alive = false;
         assert!(check_replicas_without(&away, NodeId(2)).is_err());
-    }
-
-    #[test]
-    fn no_removal_lets_an_earlier_release_delete_a_copy() {
-        let checked = |draining: &[u64], old: u64| {
-            let mut metadata = metadata(draining, &[1, 2, 3]);
-            metadata.release.known = (1..=4).map(|id| (NodeId(id), if id == old { 3 } else { 4 })).collect();
-            check_earlier_releases(&metadata, NodeId(3))
-        };
-        assert!(checked(&[4], 2).unwrap_err().to_string().ends_with("upgrade node 2"));
-        assert!(checked(&[4], 3).is_ok(), "the only old node leaves");
-        assert!(checked(&[], 2).is_ok(), "node 4 takes the replicas");
-        assert!(checked(&[3, 4], 2).is_ok(), "the operator has confirmed the drain");
     }
 
     /// A lost answer is looked into: the node may have left by it. A refusal stands, but for a node that is still being

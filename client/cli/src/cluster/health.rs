@@ -28,7 +28,7 @@ pub(super) async fn run(admin: &Admin, as_json: bool) -> Result<(), CliError> {
     verdict.check()
 }
 
-/// Names the nodes that are running but gave no report, as a node of release 0.1.0 does.
+/// Names the nodes that are running but gave no report.
 fn show_unchecked(nodes: &[u64]) -> String {
     nodes.iter().map(|node| format!("; node {node} was not checked, because it gave no report")).collect()
 }

@@ -4,63 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::Subcommand;
-use fleetline_client::model::{LeaderChange, Metadata, Report};
-use fleetline_client::{Admin, NodeId, PlacementAdmin};
-use fleetline_types::Feature;
-use fleetline_values::parse_timeout;
+use fleetline_client::model::{ClusterChange, Metadata, Report};
+use fleetline_client::{Admin, NodeId};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-use super::{Status, explain, gather, node_names};
-use crate::{CliError, ContextArgs};
+use super::{Status, gather};
+use crate::CliError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The `cluster` commands that choose leaders.
-#[derive(Debug, Subcommand)]
-pub enum LeaderCommand {
-    /// Moves all leaders off a node and keeps them off, or with --end lets the node lead again.
-    ///
-    /// Example: `fleetline cluster maintenance 2`, and after the work `fleetline cluster maintenance 2 --end`. The
-    /// node keeps its replicas and its clients, and stays in maintenance when it restarts. It still leads if no
-    /// other node can. After 24 hours down, it counts as lost, and its replicas are rebuilt on other nodes.
-    Maintenance {
-        /// The node's name or ID.
-        node: String,
-        /// End the maintenance.
-        #[arg(long)]
-        end: bool,
-        /// How long to wait for other nodes to take over.
-        #[arg(long, default_value = "2m", value_parser = parse_timeout, value_name = "TIME")]
-        wait: Duration,
-    },
-    /// Lets the cluster balance the leaders that `transfer-leader` has pinned.
-    ///
-    /// Example: `fleetline cluster unpin-leaders`. `fleetline cluster status` lists the pinned leaders.
-    UnpinLeaders,
-}
-
-impl LeaderCommand {
-    /// Runs the command.
-    ///
-    /// # Errors
-    /// If the node is unknown, or the cluster refuses the change.
-    pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
-        let admin = context.admin().await?;
-        let done = match self {
-            LeaderCommand::Maintenance { node, end, wait } => {
-                let id = match node.parse() {
-                    Ok(id) => id,
-                    Err(_) => node_names::find(&admin.metadata().await?, &node)?,
-                };
-                run(&admin, NodeId(id), end, wait).await
-            }
-            LeaderCommand::UnpinLeaders => unpin(&admin).await,
-        };
-        explain(&admin, done).await
-    }
-}
 
 /// The operator's choices of leaders, and the control group's voters. They are part of a node's answer to [`Report::Readiness`].
 #[derive(Debug, Default, Deserialize)]
@@ -69,18 +21,14 @@ pub(super) struct LeaderChoices {
     pub(super) maintenance: Vec<u64>,
     /// The pinned leader of each partition that has one.
     pub(super) pinned_leaders: BTreeMap<u32, u64>,
-    /// The voters of the control group. Release 0.4.0 doesn't report them.
+    /// The voters of the control group.
     pub(super) control_voters: Option<Vec<u64>>,
 }
 
 impl LeaderChoices {
-    /// Asks the node that gave `metadata`. The result is empty if that node is too old or doesn't answer.
+    /// Asks the node that gave `metadata`. The result is empty if that node doesn't answer.
     pub(super) async fn fetch(admin: &Admin, metadata: &Metadata) -> LeaderChoices {
-        let knows = |(node, level): &(NodeId, u32)| {
-            *node == metadata.node && Feature::MaintenanceMode.is_enabled_at(*level)
-        };
-        let info = metadata.nodes.iter().find(|info| info.node == metadata.node);
-        let Some(info) = info.filter(|_| metadata.release.known.iter().any(knows)) else {
+        let Some(info) = metadata.nodes.iter().find(|info| info.node == metadata.node) else {
             return LeaderChoices::default();
         };
         let (_, report) = admin.report_of(info.clone(), Report::Readiness, "readiness").await;
@@ -88,25 +36,15 @@ impl LeaderChoices {
     }
 }
 
-/// Fails in a cluster with an older node, which would close the connection without an explanation.
-async fn change(admin: &Admin, change: LeaderChange) -> Result<Metadata, CliError> {
-    let metadata = admin.metadata().await?;
-    if metadata.release.known.iter().any(|(_, level)| !Feature::MaintenanceMode.is_enabled_at(*level)) {
-        let text = "some nodes have a release without this command\nhint: see `fleetline cluster upgrade`";
-        return Err(CliError::Failed(text.to_owned()));
-    }
-    PlacementAdmin::new(admin).change_leaders(change).await?;
-    Ok(metadata)
-}
-
-async fn unpin(admin: &Admin) -> Result<(), CliError> {
-    change(admin, LeaderChange::Unpin).await?;
+pub(super) async fn unpin(admin: &Admin) -> Result<(), CliError> {
+    admin.change(ClusterChange::UnpinLeaders).await?;
     say!("no leader is pinned; the cluster balances all leaders");
     Ok(())
 }
 
-async fn run(admin: &Admin, node: NodeId, end: bool, wait: Duration) -> Result<(), CliError> {
-    let label = change(admin, LeaderChange::Maintenance { node, is_on: !end }).await?.label(node);
+pub(super) async fn run(admin: &Admin, node: NodeId, end: bool, wait: Duration) -> Result<(), CliError> {
+    let label = admin.metadata().await?.label(node);
+    admin.change(ClusterChange::Maintenance { node, is_on: !end }).await?;
     if end {
         say!("node {label} is not in maintenance, and gets its leaderships back");
         return Ok(());

@@ -26,7 +26,7 @@ fn mebibytes(bytes: u64) -> u64 {
     bytes >> 20
 }
 
-/// Formats one move. A node of an earlier release does not report the phase.
+/// Formats one move. The phase is left out while it is unknown.
 fn show(one: &Value) -> String {
     let line = progress(one);
     let (Some(phase), Some(seconds)) = (one["phase"].as_str(), one["phaseSeconds"].as_u64()) else {

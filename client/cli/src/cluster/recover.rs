@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use clap::Args;
 use fleetline_client::model::Metadata;
-use fleetline_client::{Admin, ErrorKind, NodeId, PartitionId, RecoveryAdmin};
+use fleetline_client::{Admin, ErrorKind, NodeId, PartitionId};
 use fleetline_values::parse_timeout;
 use serde::Deserialize;
 
-use super::explain;
-use crate::{CliError, ContextArgs};
+use crate::CliError;
 
 /// The pause between two looks at the progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -92,18 +91,8 @@ impl LostPartition {
 }
 
 impl RecoverPartitionsArgs {
-    /// Runs the command.
-    ///
-    /// # Errors
-    /// If no partition needs a recovery, the operator doesn't agree, or the recovery doesn't finish in time.
-    pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
-        let admin = context.admin().await?;
-        explain(&admin, self.recover(&admin).await).await
-    }
-
-    async fn recover(&self, admin: &Admin) -> Result<(), CliError> {
-        let recovery = RecoveryAdmin::new(admin);
-        let report = Report::parse(&recovery.report().await?)?;
+    pub(super) async fn run(&self, admin: &Admin) -> Result<(), CliError> {
+        let report = Report::parse(&admin.recovery_report().await?)?;
         let metadata = admin.metadata().await?;
         if !report.partitions.is_empty() {
             report.show(&metadata);
@@ -111,7 +100,7 @@ impl RecoverPartitionsArgs {
                 confirm(&metadata.cluster).await?;
             }
             let partitions = report.partitions.iter().map(|lost| PartitionId(lost.partition)).collect();
-            recovery.begin(partitions, report.lost.iter().copied().map(NodeId).collect()).await?;
+            admin.begin_recovery(partitions, report.lost.iter().copied().map(NodeId).collect()).await?;
         } else if !report.in_progress {
             return Err(CliError::Failed(
                 "no partition has lost its majority, so there is nothing to recover\nhint: `fleetline cluster health` names \
@@ -120,7 +109,7 @@ impl RecoverPartitionsArgs {
             ));
         }
         progress!("the nodes are recovering the partitions; they continue if this command is interrupted");
-        let finished = tokio::time::timeout(self.wait, wait_until_finished(&recovery, &metadata)).await;
+        let finished = tokio::time::timeout(self.wait, wait_until_finished(admin, &metadata)).await;
         finished.map_err(|_| {
             CliError::Unknown(
                 "the recovery hasn't finished yet\nhint: start the nodes that are down, check the logs of the others, and \
@@ -137,11 +126,11 @@ impl RecoverPartitionsArgs {
 }
 
 /// Outlasts restarts of nodes.
-async fn wait_until_finished(recovery: &RecoveryAdmin, metadata: &Metadata) -> Result<(), CliError> {
+async fn wait_until_finished(admin: &Admin, metadata: &Metadata) -> Result<(), CliError> {
     let mut awaited = Vec::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let report = match recovery.report().await {
+        let report = match admin.recovery_report().await {
             Ok(text) => Report::parse(&text)?,
             Err(error) if error.kind() == ErrorKind::Forbidden => return Err(error.into()),
             Err(_) => continue,

@@ -4,14 +4,15 @@
 //! report from every node: free disk space before copies are added, and intact copies before others are deleted.
 
 use clap::Args;
+use fleetline_client::Admin;
 use fleetline_client::model::{PartitionInfo, Report};
-use fleetline_client::{Admin, PlacementAdmin};
 use fleetline_health::Finding;
 use serde_json::json;
 
-use super::{explain, gather};
+use super::gather;
+use crate::CliError;
+use crate::output::Format;
 use crate::time::show_bytes;
-use crate::{CliError, ContextArgs, output};
 
 /// Entries that a replica may be behind and still count as caught up. Under load, some are always in flight.
 const LAG_MAX: u64 = 10_000;
@@ -32,20 +33,10 @@ fn factor(text: &str) -> Result<u32, String> {
 }
 
 impl ReplicasArgs {
-    /// Runs the command.
-    ///
-    /// # Errors
-    /// Why the factor can't be changed now.
-    pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
-        let admin = context.admin().await?;
-        explain(&admin, self.change(&admin).await).await
-    }
-
-    async fn change(&self, admin: &Admin) -> Result<(), CliError> {
-        let placement = PlacementAdmin::new(admin);
-        let current = placement.replication_factor().await?;
+    pub(super) async fn run(&self, admin: &Admin, format: Format) -> Result<(), CliError> {
+        let current = admin.replication_factor().await?;
         let Some(replicas) = self.replicas.filter(|replicas| *replicas != current) else {
-            if !output::print_json(&json!({ "replicas": current })) {
+            if !format.print_json(&json!({ "replicas": current })) {
                 say!("the replication factor is {current}");
             }
             return Ok(());
@@ -57,8 +48,8 @@ impl ReplicasArgs {
             reports.flatten().try_for_each(|info| check_intact(&info))?;
         }
         let partitions = gather(admin).await?.partitions;
-        placement.set_replication_factor(replicas, self.fewer_replicas).await?;
-        if output::print_json(&json!({ "replicas": replicas, "previous": current })) {
+        admin.set_replication_factor(replicas, self.fewer_replicas).await?;
+        if format.print_json(&json!({ "replicas": replicas, "previous": current })) {
             return Ok(());
         }
         let added = |info: &PartitionInfo| u64::from(replicas).saturating_sub(info.voters.len() as u64);

@@ -263,16 +263,12 @@ mod tests {
 
     #[test]
     fn only_a_new_start_counts_as_a_restart() {
-        use Run::{Numbered, Removed, Unknown, Unnumbered};
-        let table: [(Run, &[Run], bool); 7] = [
+        use Run::{Numbered, Removed, Unknown};
+        let table: [(Run, &[Run], bool); 4] = [
             (Numbered(4), &[Numbered(4), Numbered(4)], false),
             (Numbered(4), &[Unknown, Numbered(4)], false),
             (Numbered(4), &[Numbered(5)], true),
             (Numbered(4), &[Unknown, Removed], true),
-            // Releases up to 0.2.0 report no count.
-            (Unnumbered, &[Unnumbered], false),
-            (Unnumbered, &[Unknown, Unnumbered], true),
-            (Unnumbered, &[Numbered(5)], true),
         ];
         for (before, seen, expected) in table {
             let mut restart = Restart { before, has_begun: false };

@@ -4,19 +4,19 @@
 //! Invariants:
 //! 1. All progress is in the cluster, so the command can be interrupted and repeated.
 //! 2. No node is removed until all leaving nodes are empty, and none is removed by force.
-//! 3. It sends only requests that release 0.2.0 knows, because the hook runs before the nodes are upgraded.
+//! 3. If no node has to leave, it succeeds on a hub of any release, because the hook runs before the nodes are upgraded.
 
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use fleetline_client::model::{ClusterChange, Metadata, NodeInfo, Report};
-use fleetline_client::{Admin, ClientError, HubError, NodeId, PlacementAdmin};
+use fleetline_client::{Admin, ClientError, HubError, NodeId};
 use fleetline_values::parse_timeout;
 use tokio::time::{sleep, timeout};
 
 use super::status_summary::waiting_for_space;
 use super::{Status, explain, gather, node_names};
-use crate::{CliError, ContextArgs};
+use crate::{CliError, ContextArgs, supported_release};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node may be down before the command refuses. It may only be restarting.
@@ -47,8 +47,8 @@ impl ShrinkArgs {
     ///
     /// # Errors
     /// Why the cluster can't shrink, or what is unfinished after the time limit.
-    pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
-        let client = context.connect().await?;
+    pub(super) async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
+        let client = context.connect_to_any_release().await?;
         let admin = client.admin();
         let entry = client.metadata().node;
         explain(&admin, self.shrink(&admin, entry).await).await
@@ -63,8 +63,10 @@ impl ShrinkArgs {
             say!("no node has to leave");
             return Ok(());
         }
+        supported_release::check(&metadata.release)?;
         for info in &leaving {
-            self.change(admin, ClusterChange::Drain(info.node), entry, begun).await?;
+            let drain = ClusterChange::Drain { node: info.node, fewer_replicas: self.fewer_replicas };
+            self.change(admin, drain, entry, begun).await?;
             say!("node {} is being drained", metadata.label(info.node));
         }
         self.until_empty(admin, &leaving, begun).await?;
@@ -145,13 +147,7 @@ impl ShrinkArgs {
     ) -> Result<(), CliError> {
         let mut reported = String::new();
         loop {
-            let result = match &change {
-                ClusterChange::Drain(node) => {
-                    PlacementAdmin::new(admin).drain(*node, self.fewer_replicas).await
-                }
-                other => admin.change(other.clone()).await,
-            };
-            match result {
+            match admin.change(change.clone()).await {
                 Ok(()) | Err(ClientError::Hub(HubError::NotFound(_))) => return Ok(()),
                 Err(error) if has_lost_entry(&change, entry, &error) => {
                     return Err(CliError::Failed(format!(
@@ -246,7 +242,7 @@ mod tests {
 
     #[test]
     fn an_outage_is_waited_out_and_a_refusal_is_not() {
-        let drain = ClusterChange::Drain(NodeId(4));
+        let drain = ClusterChange::Drain { node: NodeId(4), fewer_replicas: false };
         assert!(is_temporary(&drain, &ClientError::Unreachable { what: "change", reason: String::new() }));
         assert!(is_temporary(&drain, &HubError::Unavailable(String::new()).into()));
         assert!(!is_temporary(&drain, &HubError::Invalid(String::new()).into()));
@@ -258,7 +254,11 @@ mod tests {
         let unreachable = ClientError::Unreachable { what: "change", reason: String::new() };
         assert!(has_lost_entry(&remove, NodeId(4), &unreachable));
         assert!(!has_lost_entry(&remove, NodeId(1), &unreachable));
-        assert!(!has_lost_entry(&ClusterChange::Drain(NodeId(4)), NodeId(4), &unreachable));
+        assert!(!has_lost_entry(
+            &ClusterChange::Drain { node: NodeId(4), fewer_replicas: false },
+            NodeId(4),
+            &unreachable
+        ));
     }
 
     #[test]

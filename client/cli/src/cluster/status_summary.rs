@@ -6,14 +6,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fleetline_client::model::{Metadata, NodeInfo, Report};
+use fleetline_client::model::{Metadata, Report};
 use fleetline_client::{Admin, ClientError, NodeId};
 use fleetline_health::{Cluster, Finding, State, Voters};
-use fleetline_types::{Feature, GroupId};
+use fleetline_types::GroupId;
 use futures::future::join_all;
 use serde::Deserialize;
 
-use super::availability_check::reports_readiness;
 use super::maintenance_mode::LeaderChoices;
 use super::{Status, gather};
 use crate::CliError;
@@ -57,7 +56,7 @@ fn seen(status: &Status) -> Cluster<'_> {
 fn findings(status: &Status) -> Vec<Finding> {
     let control = status.choices.control_voters.iter().flatten().copied().map(NodeId);
     let voters = Voters::from([(GroupId::CONTROL, control.collect())]);
-    let findings = fleetline_health::cluster_with_voters(&seen(status), &voters);
+    let findings = fleetline_health::cluster(&seen(status), &voters);
     findings.into_iter().map(|finding| with_fitting_remedy(status, finding)).collect()
 }
 
@@ -83,10 +82,6 @@ pub(super) fn no_removal(status: &Status) -> Option<String> {
 
 /// Why replicas don't move, with the remedy, if they wait for disk space.
 pub(super) async fn waiting_for_space(admin: &Admin) -> Option<String> {
-    let known = admin.metadata().await.ok()?.release.known;
-    if known.is_empty() || known.iter().any(|(_, level)| !Feature::HealthReports.is_enabled_at(*level)) {
-        return None;
-    }
     let findings: Vec<Finding> = serde_json::from_str(&admin.report(Report::Findings).await.ok()?).ok()?;
     findings.iter().find(|finding| finding.id == fleetline_health::WAITING_FOR_SPACE).map(line)
 }
@@ -149,19 +144,12 @@ impl Verdict {
         verdict
     }
 
-    /// A node that should have reported may have issues that no other node sees.
+    /// A node that hasn't reported may have issues that no other node sees.
     fn add_unanswered(&mut self, node: NodeId, metadata: &Metadata) {
-        if metadata
-            .release
-            .known
-            .iter()
-            .any(|(other, level)| *other == node && Feature::HealthReports.is_enabled_at(*level))
-        {
-            let what = format!("node {} gave no health report", metadata.label(node));
-            let todo = "try again; if this lasts, check the node's load, its disk and its log";
-            let finding = Finding::new("node-away", State::Degraded, what, todo);
-            self.issues.push(from_here(Finding { subject: format!("node {}", node.0), ..finding }));
-        }
+        let what = format!("node {} gave no health report", metadata.label(node));
+        let todo = "try again; if this lasts, check the node's load, its disk and its log";
+        let finding = Finding::new("node-away", State::Degraded, what, todo);
+        self.issues.push(from_here(Finding { subject: format!("node {}", node.0), ..finding }));
     }
 
     fn of(status: &Status, mut reports: Vec<(NodeId, Vec<Finding>)>) -> Verdict {
@@ -229,8 +217,7 @@ async fn add_notices(admin: &Admin, metadata: &Metadata, node: NodeId, findings:
     struct Readiness {
         notices: Vec<Finding>,
     }
-    let is_asked = |info: &&NodeInfo| info.node == node && reports_readiness(metadata, node);
-    let Some(info) = metadata.nodes.iter().find(is_asked) else { return };
+    let Some(info) = metadata.nodes.iter().find(|info| info.node == node) else { return };
     let (_, report) = admin.report_of(info.clone(), Report::Readiness, "readiness").await;
     if let Some(Readiness { notices }) = report.ok().and_then(|text| serde_json::from_str(&text).ok()) {
         findings.extend(notices);
@@ -253,7 +240,7 @@ pub(super) fn from_here(finding: Finding) -> ReportedIssue {
 /// Adds a node's health issues. A known issue is listed once, with the longest duration that any node reports. A node's own
 /// description of an issue replaces that of its peers.
 pub(super) fn merge(issues: &mut Vec<ReportedIssue>, node: NodeId, findings: Vec<Finding>) {
-    for finding in findings.into_iter().map(Finding::classified) {
+    for finding in findings {
         let is_same = |other: &&mut ReportedIssue| {
             let other = &other.finding;
             (&other.id, &other.subject, other.node) == (&finding.id, &finding.subject, finding.node)
@@ -334,33 +321,19 @@ mod tests {
         assert_eq!(ids(vec![report(1), report(2)]), ["address-unreachable"]);
     }
 
-    /// Node 2 runs release 0.4.0, which reports a notice as degraded.
     #[test]
     fn a_notice_is_listed_once_and_passes_the_check() {
         let reports = (1..=4).map(|id| (NodeId(id), Some(vec![info(Some(1), 3, &[1, 2, 3])])));
         let status = summarize(metadata(&[], &[1, 2, 3]), reports);
         let report =
-            |(node, state)| (NodeId(node), vec![Finding::new("short-key", state, "short", "replace it")]);
-        let mut verdict = Verdict::of(&status, [(2, State::Degraded), (1, State::Notice)].map(report).into());
+            |node| (NodeId(node), vec![Finding::new("short-key", State::Notice, "short", "replace it")]);
+        let mut verdict = Verdict::of(&status, [2, 1].map(report).into());
         assert_eq!((verdict.state(), verdict.check().is_ok()), ("available", true));
         assert_eq!(verdict.lines(&status.metadata), of(&status));
         assert_eq!(verdict.notice_lines(&status.metadata), ["notice: short: replace it"]);
 
-        let mut metadata = metadata(&[], &[1, 2, 3]);
-        metadata.release.known = vec![(NodeId(3), Feature::HealthReports.level())];
-        verdict.add_unanswered(NodeId(3), &metadata);
+        verdict.add_unanswered(NodeId(3), &status.metadata);
         assert_eq!((verdict.state(), verdict.check().is_ok()), ("degraded", false));
-    }
-
-    #[test]
-    fn a_missing_report_fails_the_check_unless_the_release_has_none() {
-        let mut metadata = metadata(&[], &[1, 2, 3]);
-        metadata.release.known = vec![(NodeId(1), 1), (NodeId(2), Feature::HealthReports.level())];
-        let mut verdict = Verdict::default();
-        verdict.add_unanswered(NodeId(1), &metadata);
-        assert!(verdict.check().is_ok());
-        verdict.add_unanswered(NodeId(2), &metadata);
-        assert!(verdict.check().is_err());
     }
 
     #[test]

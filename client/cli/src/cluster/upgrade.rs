@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 
 use fleetline_client::model::{ClusterChange, Release};
 use fleetline_client::{Admin, NodeId, NodeRelease};
+use fleetline_types::LEVEL_MIN;
 use serde_json::{Value, json};
 
 use super::UpgradeStep;
 use super::availability_check::Survey;
-use crate::{CliError, output};
+use crate::CliError;
+use crate::output::Format;
 
-/// The version of a node that does not report its version.
-const FIRST: &str = "0.1.0";
-
-pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>) -> Result<(), CliError> {
+pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>, format: Format) -> Result<(), CliError> {
     let upgrade = Upgrade::of(admin.releases().await?);
     if step == Some(UpgradeStep::Finish) {
         let to = upgrade.known_by_all()?;
@@ -23,7 +22,7 @@ pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>) -> Result<(), 
             if let Some(old) = upgrade.old_nodes() {
                 progress!("warning: the upgrade is not complete. Upgrade these nodes too: {old}");
             }
-            if !output::print_json(&Upgrade { level: to, ..upgrade }.json(None)) {
+            if !format.print_json(&Upgrade { level: to, ..upgrade }.json(None)) {
                 say!(
                     "the cluster moves to feature level {to}; no node can be downgraded to the previous release"
                 );
@@ -33,7 +32,7 @@ pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>) -> Result<(), 
         upgrade.check_complete()?;
     }
     let busy = Survey::take(admin).await?.obstacle(None);
-    if !output::print_json(&upgrade.json(busy.as_deref())) {
+    if !format.print_json(&upgrade.json(busy.as_deref())) {
         say!("{}", upgrade.text(busy.as_deref()));
     }
     Ok(())
@@ -42,8 +41,7 @@ pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>) -> Result<(), 
 /// A node's reported release.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Node {
-    /// The version that the node reports, which can differ from its [release](Node::release). `None` if the node does
-    /// not respond.
+    /// The node's release. `None` if the node does not respond.
     version: Option<String>,
     /// The highest feature level that the node supports.
     knows: u32,
@@ -66,8 +64,7 @@ impl Upgrade {
         let newest = newest.cloned().unwrap_or_default();
         let known: BTreeMap<NodeId, u32> = newest.known.iter().copied().collect();
         let node = |(id, release): (NodeId, Option<Release>)| {
-            let version = release
-                .map(|release| if release.version.is_empty() { FIRST.to_owned() } else { release.version });
+            let version = release.map(|release| release.version);
             (id, Node { version, knows: known.get(&id).copied().unwrap_or(1) })
         };
         Upgrade { level: newest.level.max(1), nodes: releases.into_iter().map(node).collect() }
@@ -98,8 +95,21 @@ impl Upgrade {
         )))
     }
 
-    /// The next node that lacks the newest release.
+    /// The step that must precede a rolling upgrade, if the hub is below the lowest level at which this release serves.
+    fn first_step(&self) -> Option<String> {
+        (self.level < LEVEL_MIN).then(|| {
+            format!(
+                "run `fleetline cluster upgrade finish`, because a rolling upgrade needs feature level {LEVEL_MIN}. Otherwise \
+                 back up the hub, stop all nodes, and start all nodes with the new binary"
+            )
+        })
+    }
+
+    /// The next node that lacks the newest release, once a rolling upgrade is possible.
     fn next(&self) -> Option<NodeId> {
+        if self.level < LEVEL_MIN {
+            return None;
+        }
         let newest = self.nodes.values().filter_map(Node::rank).max()?;
         let behind = |(_, node): &(&NodeId, &Node)| node.rank().is_some_and(|rank| rank < newest);
         self.nodes.iter().find(behind).map(|(id, _)| *id)
@@ -111,20 +121,24 @@ impl Upgrade {
             .nodes
             .iter()
             .map(|(id, node)| {
-                json!({ "node": id.0, "release": node.release(), "version": node.version, "level": node.knows })
+                json!({ "node": id.0, "release": node.version, "version": node.version, "level": node.knows })
             })
             .collect();
-        json!({ "level": self.level, "nodes": nodes, "next": self.next().map(|node| node.0), "obstacle": busy })
+        let obstacle = self.first_step().or(busy.map(str::to_owned));
+        json!({ "level": self.level, "nodes": nodes, "next": self.next().map(|node| node.0), "obstacle": obstacle })
     }
 
     /// `busy`: why no node should be stopped now.
     fn text(&self, busy: Option<&str>) -> String {
         let mut lines = Vec::new();
         for (id, node) in &self.nodes {
-            let release = node.release().unwrap_or("does not answer");
+            let release = node.version.as_deref().unwrap_or("does not answer");
             lines.push(format!("node {:<4} {release:<16} knows level {}", id.0, node.knows));
         }
         lines.push(format!("cluster at level {}", self.level));
+        if let Some(step) = self.first_step() {
+            return format!("{}\nnext: {step}", lines.join("\n"));
+        }
         let risen = "a day after the last node supports it (option upgrade_after), or immediately with `fleetline \
             cluster upgrade finish`";
         let known = self.nodes.values().map(|node| node.knows).min().unwrap_or(self.level);
@@ -146,19 +160,9 @@ impl Upgrade {
 }
 
 impl Node {
-    /// The release that the node runs. Releases 0.3.0 and 0.4.0 report the version of their predecessor, but they know
-    /// a higher feature level.
-    fn release(&self) -> Option<&str> {
-        Some(match (self.version.as_deref()?, self.knows) {
-            ("0.2.0", 3..) => "0.3.0",
-            ("0.3.0", 4..) => "0.4.0",
-            (version, _) => version,
-        })
-    }
-
     /// Orders releases by feature level, and then by version number.
     fn rank(&self) -> Option<(u32, Vec<u64>)> {
-        let numbers = self.release()?.split(['.', '-', '+']).map_while(|part| part.parse().ok());
+        let numbers = self.version.as_ref()?.split(['.', '-', '+']).map_while(|part| part.parse().ok());
         Some((self.knows, numbers.collect()))
     }
 }
@@ -177,106 +181,57 @@ mod tests {
     /// The next step of an upgrade, from the first node to the raised level.
     #[test]
     fn what_comes_next() {
-        let old = (Some("0.9.1"), 1);
-        let new = (Some("0.10.0"), 2);
+        let old = (Some("0.9.1"), 5);
+        let new = (Some("0.10.0"), 6);
         let table = [
-            (1, vec![old, old], None, "next: nothing"),
-            (1, vec![new, old], None, "next: node 2, which may be stopped now"),
-            (1, vec![new, old], Some("node 1 is down"), "next: node 2, but not yet: node 1 is down"),
-            (1, vec![(Some("0.9.2"), 1), old], None, "next: node 2"),
-            (1, vec![new, new], None, "all nodes know level 2: it rises a day after"),
-            (2, vec![new, new], None, "next: nothing"),
-            (1, vec![new, (None, 1)], Some("node 2 is down"), "next: nothing, but node 2 is down"),
+            (5, vec![old, old], None, "next: nothing"),
+            (5, vec![new, old], None, "next: node 2, which may be stopped now"),
+            (5, vec![new, old], Some("node 1 is down"), "next: node 2, but not yet: node 1 is down"),
+            (5, vec![(Some("0.9.2"), 5), old], None, "next: node 2"),
+            (5, vec![new, new], None, "all nodes know level 6: it rises a day after"),
+            (6, vec![new, new], None, "next: nothing"),
+            (5, vec![new, (None, 5)], Some("node 2 is down"), "next: nothing, but node 2 is down"),
         ];
         for (level, nodes, busy, expected) in table {
             let text = upgrade(level, &nodes).text(busy);
             let last = text.lines().last().unwrap();
             assert!(last.starts_with(expected), "{text}");
         }
-        let text = upgrade(1, &[new, (None, 1)]).text(None);
-        assert!(text.starts_with("node 1    0.10.0           knows level 2\nnode 2    does not answer  knows level 1\ncluster at"), "{text}");
+        let text = upgrade(5, &[new, (None, 5)]).text(None);
+        assert!(text.starts_with("node 1    0.10.0           knows level 6\nnode 2    does not answer  knows level 5\ncluster at"), "{text}");
     }
 
     #[test]
     fn a_script_learns_the_next_node_and_whether_it_may_stop() {
-        let shown = upgrade(1, &[(Some("0.10.0"), 2), (Some("0.9.1"), 1)]).json(Some("node 1 is down"));
+        let shown = upgrade(5, &[(Some("0.10.0"), 6), (Some("0.9.1"), 5)]).json(Some("node 1 is down"));
         assert_eq!((&shown["next"], &shown["obstacle"]), (&json!(2), &json!("node 1 is down")));
         assert_eq!(
             shown["nodes"][1],
-            json!({ "node": 2, "release": "0.9.1", "version": "0.9.1", "level": 1 })
+            json!({ "node": 2, "release": "0.9.1", "version": "0.9.1", "level": 5 })
         );
     }
 
     #[test]
-    fn releases_that_report_an_earlier_version_are_distinguished() {
-        // The release, and the version and level that its binary reports.
-        let binaries = [
-            ("0.1.0", "0.1.0", 1),
-            ("0.2.0", "0.2.0", 2),
-            ("0.3.0", "0.2.0", 3),
-            ("0.4.0", "0.3.0", 4),
-            ("0.5.0", "0.5.0", 5),
-            ("0.5.1", "0.5.1", 5),
-        ];
-        for [(old, old_version, old_level), (new, new_version, new_level)] in
-            binaries.array_windows().copied()
-        {
-            let mixed = upgrade(old_level, &[(Some(new_version), new_level), (Some(old_version), old_level)]);
-            let text = mixed.text(None);
-            let shown: Vec<_> =
-                text.lines().take(2).filter_map(|line| line.split_whitespace().nth(2)).collect();
-            assert_eq!(shown, [new, old], "{text}");
-            assert!(text.contains("next: node 2, which may be stopped now."), "{text}");
-            assert_eq!(text.contains("The level rises"), new_level > old_level, "{text}");
-            assert_eq!(
-                mixed.json(None)["nodes"][1],
-                json!({ "node": 2, "release": old, "version": old_version, "level": old_level })
-            );
-            assert!(mixed.check_complete().is_err(), "{text}");
+    fn a_hub_below_the_lowest_level_must_finish_its_last_upgrade_first() {
+        let old = (Some("0.5.0"), 5);
+        for nodes in [[old, old], [(None, 6), old], [(Some("0.6.0"), 6), old]] {
+            let low = upgrade(4, &nodes);
+            let text = low.text(None);
+            assert!(text.contains("\nnext: run `fleetline cluster upgrade finish`"), "{text}");
+            let shown = low.json(None);
+            assert!(shown["next"].is_null() && shown["obstacle"].is_string(), "{shown}");
+            assert_eq!(low.known_by_all().unwrap(), 5);
         }
-    }
-
-    #[test]
-    fn a_hub_can_skip_a_release_and_its_level() {
-        let (old, new) = ((Some("0.2.0"), 3), (Some("0.5.0"), 5));
-        let mixed = upgrade(3, &[new, old, (Some("0.3.0"), 4)]);
-        assert_eq!((mixed.next(), mixed.old_nodes().as_deref()), (Some(NodeId(2)), Some("node 2, node 3")));
-        let upgraded = upgrade(3, &[new, new]);
-        assert_eq!((upgraded.known_by_all().unwrap(), upgraded.old_nodes()), (5, None));
-        assert!(upgraded.text(None).contains("all nodes know level 5: it rises"));
     }
 
     #[test]
     fn finishing_fails_while_an_old_node_is_left() {
-        let old = (Some("0.9.1"), 1);
-        let new = (Some("0.10.0"), 2);
-        for nodes in [[new, old], [new, (None, 1)], [(Some("0.9.2"), 1), old]] {
-            let error = upgrade(1, &nodes).check_complete().unwrap_err().to_string();
+        let old = (Some("0.9.1"), 5);
+        let new = (Some("0.10.0"), 6);
+        for nodes in [[new, old], [new, (None, 5)], [(Some("0.9.2"), 5), old]] {
+            let error = upgrade(5, &nodes).check_complete().unwrap_err().to_string();
             assert!(error.ends_with("Upgrade these nodes first: node 2"), "{error}");
         }
-        upgrade(2, &[new, new, (None, 2)]).check_complete().unwrap();
-    }
-
-    /// A node of the first release tells nothing of itself, and the others what it knows.
-    #[test]
-    fn the_first_release() {
-        let node = |id: u64, release: Release| NodeRelease {
-            node: fleetline_client::model::NodeInfo {
-                node: NodeId(id),
-                client_address: String::new(),
-                peer_address: String::new(),
-                zone: String::new(),
-                draining: false,
-                alive: true,
-            },
-            release: Ok(release),
-        };
-        let known = vec![(NodeId(1), 2), (NodeId(2), 1)];
-        let newer = Release { version: "0.2.0".to_owned(), level: 1, known };
-        let upgrade = Upgrade::of(vec![node(1, newer), node(2, Release::default())]);
-        assert_eq!(upgrade.level, 1);
-        assert_eq!(upgrade.nodes[&NodeId(2)], Node { version: Some(FIRST.to_owned()), knows: 1 });
-        assert_eq!((upgrade.next(), upgrade.known_by_all().unwrap()), (Some(NodeId(2)), 1));
-        assert_eq!(Upgrade::of(vec![node(1, Release::default())]).level, 1);
+        upgrade(6, &[new, new, (None, 6)]).check_complete().unwrap();
     }
 }

@@ -52,7 +52,7 @@ pub struct ListArgs {
 
 /// The arguments of `device update`.
 #[derive(Args, Debug)]
-#[command(group = ArgGroup::new("change").required(true).multiple(true).args(["enable", "disable", "roll_key"]))]
+#[command(group = ArgGroup::new("change").required(true).multiple(true).args(["enable", "disable", "rotate_key"]))]
 pub struct UpdateArgs {
     /// The device.
     #[arg(value_parser = device_id)]
@@ -65,8 +65,8 @@ pub struct UpdateArgs {
     pub(super) disable: bool,
     /// Generate a new primary key. The current primary key becomes the secondary key. An IoT Edge gateway loses the
     /// sessions that it holds for its modules and child devices.
-    #[arg(long = "rotate-key", alias = "roll-key")]
-    pub(super) roll_key: bool,
+    #[arg(long)]
+    pub(super) rotate_key: bool,
     /// The reason for the status, at most 128 characters.
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,
@@ -286,7 +286,7 @@ fn property(text: &str) -> Result<(String, String), String> {
 mod tests {
     use clap::{CommandFactory, Parser};
 
-    use super::super::{Command, DeviceArgs, DeviceCommand};
+    use super::super::{DeviceArgs, DeviceCommand};
     use crate::ContextArgs;
 
     #[derive(Parser, Debug)]
@@ -305,7 +305,7 @@ mod tests {
         });
         let words = ["fleetline".to_owned(), "device".to_owned()].into_iter().chain(words);
         match Tool::try_parse_from(words).map_err(|error| error.to_string())?.command {
-            crate::HubCommand::Device(DeviceArgs { command: Command::Device(command), .. }) => Ok(*command),
+            crate::HubCommand::Device(DeviceArgs { command, .. }) => Ok(command),
             other => panic!("{other:?}"),
         }
     }

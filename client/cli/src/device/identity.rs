@@ -11,7 +11,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::{ConnectionStringArgs, CreateArgs, ModulesCommand, UpdateArgs};
-use crate::output::text_or_json;
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs};
 
@@ -141,13 +141,12 @@ pub(super) async fn show(rest: &mut Rest, id: &str, json: bool) -> Result<String
     Ok(lines.map(|(name, value)| format!("{name:<17} {value}")).collect::<Vec<_>>().join("\n"))
 }
 
-/// Why a device's last connection has ended. `None` if the hub does not report it, as in an earlier release.
+/// Why a device's last connection has ended. `None` if the hub does not report it.
 async fn disconnect_reason(rest: &Rest, id: &str) -> Option<String> {
     rest.client().device_health(id).await.ok()?.disconnect_reason().map(crate::health_output::line)
 }
 
-/// When, where and why a device was last refused. `None` if no node has a record, or the hub's release does not
-/// report it.
+/// When, where and why a device was last refused. `None` if no node has a record.
 async fn last_refusal(rest: &mut Rest, id: &str) -> Option<String> {
     let refusal = rest.call(Call::new(Method::GET, &["hub", "refusals", id])).await.ok()?.json().ok()?;
     let text = |name: &str| refusal[name].as_str();
@@ -155,7 +154,7 @@ async fn last_refusal(rest: &mut Rest, id: &str) -> Option<String> {
 }
 
 /// Updates a device and returns the text to print.
-pub(super) async fn update(rest: &mut Rest, args: &UpdateArgs) -> Result<String, CliError> {
+pub(super) async fn update(rest: &mut Rest, args: &UpdateArgs, format: Format) -> Result<String, CliError> {
     let mut device = get(rest, &args.id, None).await?;
     let status = match (args.enable, args.disable) {
         (true, _) => Some("enabled"),
@@ -169,19 +168,19 @@ pub(super) async fn update(rest: &mut Rest, args: &UpdateArgs) -> Result<String,
     } else if let Some(reason) = &args.reason {
         device["statusReason"] = reason.clone().into();
     }
-    if args.roll_key {
-        roll_key(&mut device, new_key()?)?;
+    if args.rotate_key {
+        rotate_key(&mut device, new_key()?)?;
     }
     let changed = rest.client().update_identity(&Identity::from(device)).await?.into_json();
-    let rotated = args.roll_key.then(|| connect_by(rest, &changed)).transpose()?;
+    let rotated = args.rotate_key.then(|| connect_by(rest, &changed)).transpose()?;
     let data = json!({ "deviceId": args.id, "status": changed["status"], "connectionString": rotated });
     let text =
         rotated.unwrap_or_else(|| format!("{} is {}", args.id, crate::query::cell(&changed["status"])));
-    Ok(text_or_json(&text, &data))
+    Ok(format.text_or_json(&text, &data))
 }
 
 /// Rotates the keys. The primary key becomes the secondary key, so clients that use it stay connected.
-fn roll_key(device: &mut Value, new: String) -> Result<(), CliError> {
+fn rotate_key(device: &mut Value, new: String) -> Result<(), CliError> {
     let Some(present) = primary_key(device).map(str::to_owned) else {
         return Err(CliError::Usage(
             "the device has no key: it uses another authentication type (`fleetline device show ID`)"
@@ -212,6 +211,7 @@ pub(super) async fn modules(
     rest: &mut Rest,
     device: &str,
     command: ModulesCommand,
+    format: Format,
 ) -> Result<String, CliError> {
     match command {
         ModulesCommand::List { json } => {
@@ -224,7 +224,7 @@ pub(super) async fn modules(
             let made = rest.client().create_identity(&new).await?;
             let text = connect_by(rest, made.json())?;
             let data = json!({ "deviceId": device, "moduleId": module, "connectionString": text });
-            Ok(text_or_json(&text, &data))
+            Ok(format.text_or_json(&text, &data))
         }
         ModulesCommand::Delete { module } => delete(rest, device, Some(&module)).await,
     }
@@ -297,7 +297,7 @@ mod tests {
         let off = DEVICE.replace("\"enabled\"", "\"disabled\"");
         let mut hub = FakeHub::start(vec![fake_response(200, DEVICE), fake_response(200, &off)]).await;
         let args = parsed(&["d", "--disable", "--reason", "stolen"]);
-        assert_eq!(update(&mut hub.rest(), &args).await.unwrap(), "d is disabled");
+        assert_eq!(update(&mut hub.rest(), &args, Format::Text).await.unwrap(), "d is disabled");
         assert_eq!(hub.asked().await.line, "GET /devices/d?api-version=2021-04-12");
         let put = hub.asked().await;
         assert_eq!(put.header("if-match"), "\"AAAAAAAAAAE=\"");
@@ -321,7 +321,7 @@ mod tests {
         .await;
         let mut rest = hub.rest();
         let args = parsed(&["d", "--rotate-key"]);
-        let line = update(&mut rest, &args).await.unwrap();
+        let line = update(&mut rest, &args, Format::Text).await.unwrap();
         assert!(line.starts_with("HostName=localhost;DeviceId=d;"), "{line}");
         hub.asked().await;
         let keys = hub.asked().await.json()["authentication"]["symmetricKey"].clone();
@@ -329,7 +329,7 @@ mod tests {
         let new = STANDARD.decode(keys["primaryKey"].as_str().unwrap()).unwrap();
         assert_eq!(new.len(), KEY_BYTES);
         assert_ne!(new, [0; KEY_BYTES]);
-        assert_eq!(update(&mut rest, &args).await.unwrap_err().exit_code(), 2);
+        assert_eq!(update(&mut rest, &args, Format::Text).await.unwrap_err().exit_code(), 2);
     }
 
     /// The text output has no key; the JSON output is the hub's response.
@@ -397,15 +397,15 @@ mod tests {
         let mut rest = hub.rest();
         let create = ModulesCommand::Create { module: "m".to_owned() };
         let string = "HostName=localhost;DeviceId=d;ModuleId=m;SharedAccessKey=b25l";
-        assert_eq!(modules(&mut rest, "d", create).await.unwrap(), string);
+        assert_eq!(modules(&mut rest, "d", create, Format::Text).await.unwrap(), string);
         assert_eq!(hub.asked().await.line, "PUT /devices/d/modules/m?api-version=2021-04-12");
-        let list = modules(&mut rest, "d", ModulesCommand::List { json: false }).await.unwrap();
+        let list = modules(&mut rest, "d", ModulesCommand::List { json: false }, Format::Text).await.unwrap();
         assert!(list.contains("\nm  ") && list.contains("Connected") && !list.contains("b25l"), "{list}");
         assert_eq!(hub.asked().await.line, "GET /devices/d/modules?api-version=2021-04-12");
         assert_eq!(of_identity(&mut rest, "d", Some("m")).await.unwrap(), string);
         hub.asked().await;
         let delete = ModulesCommand::Delete { module: "m".to_owned() };
-        modules(&mut rest, "d", delete).await.unwrap();
+        modules(&mut rest, "d", delete, Format::Text).await.unwrap();
         assert_eq!(hub.asked().await.line, "DELETE /devices/d/modules/m?api-version=2021-04-12");
     }
 

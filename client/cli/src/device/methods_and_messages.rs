@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{Ack, InvokeArgs, SendArgs, json_argument};
 use crate::CliError;
-use crate::output::text_or_json;
+use crate::output::Format;
 use crate::rest::Rest;
 use crate::user_files::unreadable;
 
@@ -27,7 +27,7 @@ pub(super) async fn invoke(rest: &mut Rest, args: &InvokeArgs) -> Result<Value, 
 }
 
 /// Queues a cloud-to-device message and returns the text to print.
-pub(super) async fn send(rest: &mut Rest, args: &SendArgs) -> Result<String, CliError> {
+pub(super) async fn send(rest: &mut Rest, args: &SendArgs, format: Format) -> Result<String, CliError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let target = Target::new(&args.id, args.module.as_deref());
     let message = message(args, now.as_millis() as u64)?;
@@ -35,13 +35,13 @@ pub(super) async fn send(rest: &mut Rest, args: &SendArgs) -> Result<String, Cli
     if let Some(expiry) = queued.expiry.filter(|expiry| Some(*expiry) < message.expiry) {
         progress!(
             "warning: the hub has shortened the message's lifetime, so it expires at {}\n\
-             hint: the limit is maxTtlSeconds in the hub setting cloud-to-device, or two days below feature level 5",
+             hint: the limit is maxTtlSeconds in the hub setting cloud-to-device",
             format_time(expiry.0)
         );
     }
     let id = queued.message_id;
     let text = format!("message {} waits for {}", if id.is_empty() { "-" } else { &id }, args.id);
-    Ok(text_or_json(&text, &serde_json::json!({ "deviceId": args.id, "messageId": id })))
+    Ok(format.text_or_json(&text, &serde_json::json!({ "deviceId": args.id, "messageId": id })))
 }
 
 fn message(args: &SendArgs, now_ms: u64) -> Result<Message, CliError> {
@@ -140,7 +140,7 @@ mod tests {
         let made = fake_response(201, "").with("iothub-messageid", "made-by-hub");
         let mut hub = FakeHub::start(vec![made, fake_response(201, "")]).await;
         let mut rest = hub.rest();
-        let line = send(&mut rest, &parsed(&["d", "hello"])).await.unwrap();
+        let line = send(&mut rest, &parsed(&["d", "hello"]), Format::Text).await.unwrap();
         assert_eq!(line, "message made-by-hub waits for d");
         let asked = hub.asked().await;
         assert_eq!(asked.line, "POST /devices/d/messages/devicebound?api-version=2021-04-12");
@@ -171,7 +171,7 @@ mod tests {
             "--content-type",
             "text/x",
         ]);
-        assert_eq!(send(&mut rest, &args).await.unwrap(), "message 7 waits for d");
+        assert_eq!(send(&mut rest, &args, Format::Text).await.unwrap(), "message 7 waits for d");
         let asked = hub.asked().await;
         assert_eq!(asked.line, "POST /devices/d/modules/m/messages/devicebound?api-version=2021-04-12");
         assert_eq!(asked.body, b"\x00\xff");

@@ -15,7 +15,7 @@ async fn a_change_keeps_other_fields_and_depends_on_the_etag() {
     ])
     .await;
     let fields = Fields { desired: object(r#"{"rate":5}"#).ok(), ..Fields::default() };
-    enroll(&mut hub.rest(), [GROUPS, "plant"], &fields, ("attestation", None)).await.unwrap();
+    enroll(&mut hub.rest(), [GROUPS, "plant"], &fields, ("attestation", None), Format::Text).await.unwrap();
     hub.asked().await;
     let put = hub.asked().await;
     assert_eq!((put.header("if-match"), &put.json()["attestation"]), ("\"e\"", &json!({ "type": "x509" })));
@@ -39,7 +39,7 @@ async fn only_the_certificate_of_a_file_is_sent() {
         FakeHub::start(vec![fake_response(404, "{}"), fake_response(200, "{}"), fake_response(200, SCOPES)])
             .await;
     let fields = Fields { certificate: vec![file.clone()], ..Fields::default() };
-    enroll(&mut hub.rest(), [INDIVIDUALS, "pump"], &fields, ("deviceId", None)).await.unwrap();
+    enroll(&mut hub.rest(), [INDIVIDUALS, "pump"], &fields, ("deviceId", None), Format::Text).await.unwrap();
     hub.asked().await;
     let put = hub.asked().await;
     assert_eq!(put.header("if-none-match"), "*");

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::{cell, print_table};
 use crate::hub::HubArgs;
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::user_files::{in_file, read_file};
 use crate::{CliError, ContextArgs, json_input, preview};
@@ -113,7 +114,7 @@ A plan:
     },
 }
 
-pub(super) async fn run(context: &ContextArgs, args: RolloutArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &ContextArgs, args: RolloutArgs, format: Format) -> Result<(), CliError> {
     let mut rest = Rest::new(args.hub.find(context)?);
     let post = |name: &str, action| Call::new(Method::POST, &["hub", "rollouts", name, action]);
     let call = match args.command {
@@ -132,7 +133,7 @@ pub(super) async fn run(context: &ContextArgs, args: RolloutArgs) -> Result<(), 
         Command::Remove { name } => Call::new(Method::DELETE, &["hub", "rollouts", &name]),
     };
     let rollout = rest.call(call).await?.json()?;
-    if !crate::output::print_json(&rollout) {
+    if !format.print_json(&rollout) {
         say!("{}: stage {}, {}", cell(&rollout["name"]), stage(&rollout), cell(&rollout["detail"]));
     }
     Ok(())

@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use super::{cell, print_table, tokens};
 use crate::hub::HubArgs;
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::user_files::{in_file, read_file};
 use crate::{CliError, ContextArgs};
@@ -128,7 +129,7 @@ struct AddArgs {
     file_name: Option<String>,
 }
 
-pub(super) async fn run(context: &ContextArgs, args: UpdateArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &ContextArgs, args: UpdateArgs, format: Format) -> Result<(), CliError> {
     let connect = || args.hub.find(context).map(Rest::new);
     match &args.command {
         Command::Keygen { key } => keygen(key),
@@ -151,7 +152,7 @@ pub(super) async fn run(context: &ContextArgs, args: UpdateArgs) -> Result<(), C
                 Some(policy) => gateway_token(&mut connect()?, policy).await?,
                 None => target_token(&mut connect()?, device.as_deref().unwrap_or_default()).await?,
             };
-            say!("{}", crate::output::single("token", &token));
+            say!("{}", format.single("token", &token));
             Ok(())
         }
     }

@@ -3,7 +3,7 @@
 //! That is normally a REST request. If the IP rules block this machine, the setting `access` is reached with the context's
 //! certificate instead, so that an administrator can undo those rules.
 
-use fleetline_client::AccessAdmin;
+use fleetline_client::Admin;
 use fleetline_saved::escape;
 use fleetline_settings::Setting;
 use fleetline_settings::definitions::access::ACCESS;
@@ -18,10 +18,10 @@ use crate::{CliError, ContextArgs, preview};
 /// The way in which a setting was read.
 pub(super) enum Channel {
     Https,
-    Native(AccessAdmin),
+    Native(Admin),
 }
 
-/// What the hub says about a change. A hub of release 0.4.0 says nothing.
+/// What the hub says about a change.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Effects {
@@ -44,7 +44,7 @@ impl Channel {
             .filter(|_| setting.name == ACCESS.name && rest.hub().is_default_policy);
         let Some(context) = context else { return Err(error) };
         let native = async {
-            let admin = AccessAdmin::new(&ContextArgs { context }.admin().await.ok()?).await.ok()??;
+            let admin = ContextArgs { context }.admin().await.ok()?;
             let mut found: Value = admin.access_setting().await.ok()?.parse().ok()?;
             Some((
                 Channel::Native(admin),

@@ -12,7 +12,7 @@ struct Tool {
 }
 
 fn parse(words: &[&str]) -> Result<HubNounCommand, String> {
-    let noun = if ["prove", "roll-key", "loudest"].contains(&words[0]) {
+    let noun = if ["verify-ca", "rotate-key", "top"].contains(&words[0]) {
         &["hub"][..]
     } else {
         &["hub", "settings"]
@@ -23,7 +23,7 @@ fn parse(words: &[&str]) -> Result<HubNounCommand, String> {
 
 async fn done(rest: &mut Rest, words: &[&str]) -> Result<String, CliError> {
     let mut lines = Vec::new();
-    execute(rest, parse(words).unwrap(), &mut |line| lines.push(line)).await?;
+    execute(rest, parse(words).unwrap(), &mut |line| lines.push(line), Format::Text).await?;
     Ok(lines.join("\n"))
 }
 
@@ -193,7 +193,7 @@ async fn mistakes() {
 #[test]
 fn forms() {
     for setting in SETTINGS {
-        let text = form(setting);
+        let text = form(setting, Format::Text);
         assert!(text.contains(setting.purpose) && text.ends_with(setting.example), "{text}");
         assert!(text.lines().all(|line| !line.ends_with(' ')), "{text}");
     }
@@ -207,13 +207,13 @@ async fn authorities_are_proved() {
     let mut hub =
         FakeHub::start(vec![fake_response(200, r#"{"code":"AB12"}"#), fake_response(204, "")]).await;
     let mut rest = hub.rest();
-    let output = done(&mut rest, &["prove", "plant"]).await.unwrap();
+    let output = done(&mut rest, &["verify-ca", "plant"]).await.unwrap();
     assert!(
         output.contains("-subj /CN=AB12") && output.ends_with("fleetline hub verify-ca plant proof.pem"),
         "{output}"
     );
     assert_eq!(hub.asked().await.line, "POST /hub/authorities/plant/code?api-version=2021-04-12");
-    done(&mut rest, &["prove", "plant", pem.path().to_str().unwrap()]).await.unwrap();
+    done(&mut rest, &["verify-ca", "plant", pem.path().to_str().unwrap()]).await.unwrap();
     let asked = hub.asked().await;
     assert_eq!(asked.line, "POST /hub/authorities/plant/verify?api-version=2021-04-12");
     assert_eq!(asked.body, b"-----BEGIN");
@@ -224,7 +224,7 @@ async fn authorities_are_proved() {
 async fn loudest() {
     let found = r#"[{"deviceId":"d1","node":2,"messagesPerSecond":700,"bytesPerSecond":90000}]"#;
     let mut hub = FakeHub::start(vec![fake_response(200, found)]).await;
-    let output = done(&mut hub.rest(), &["loudest"]).await.unwrap();
+    let output = done(&mut hub.rest(), &["top"]).await.unwrap();
     let lines: Vec<Vec<&str>> = output.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(lines[0], ["messages/s", "bytes/s", "node", "device"]);
     assert_eq!(lines[1], ["700", "90000", "2", "d1"]);
@@ -237,7 +237,7 @@ async fn rolled_keys() {
     let answers = [stored(POLICIES)].into_iter().chain(changes()).chain([stored(POLICIES)]);
     let mut hub = FakeHub::start(answers.collect()).await;
     let mut rest = hub.rest();
-    let string = done(&mut rest, &["roll-key", "owner"]).await.unwrap();
+    let string = done(&mut rest, &["rotate-key", "owner"]).await.unwrap();
     hub.asked().await;
     let put = hub.asked().await;
     assert_eq!(put.header("if-match"), "\"4\"");
@@ -248,11 +248,10 @@ async fn rolled_keys() {
         (Some("a2V5"), KEY_BYTES)
     );
     assert_eq!(string, format!("HostName=localhost;SharedAccessKeyName=owner;SharedAccessKey={key}"));
-    let unknown = done(&mut rest, &["roll-key", "nobody"]).await.unwrap_err().to_string();
+    let unknown = done(&mut rest, &["rotate-key", "nobody"]).await.unwrap_err().to_string();
     assert!(unknown.contains("the policies are owner"), "{unknown}");
 }
 
-/// Nodes of release 0.2.0 know only the stored names.
 #[tokio::test]
 async fn both_names_of_a_setting_request_the_stored_name() {
     for (name, stored_name) in [("oidc", "sign-in"), ("sign-in", "sign-in"), ("signalr", "realtime")] {

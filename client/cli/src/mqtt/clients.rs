@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::stored::{Client, call, new_password};
 use super::try_it::{self, Broker};
 use crate::hub::HubArgs;
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::user_files::in_file;
 use crate::{CliError, ContextArgs};
@@ -23,8 +24,8 @@ const OWN_TOPICS: &str = "clients/%u/#";
 const MQTT_PORT: u16 = 8883;
 
 /// Commands for MQTT clients.
-#[derive(Subcommand, Debug)]
-pub enum MqttClientCommand {
+#[derive(Subcommand)]
+pub(super) enum ClientCommand {
     /// Creates or changes a client, and prints how it connects.
     #[command(after_help = "Examples:
   fleetline mqtt client create pump-7
@@ -47,19 +48,12 @@ the client is enabled unless --disable is given. `update` leaves a disabled clie
         /// The client's name.
         name: String,
     },
-}
-
-/// The commands of `fleetline mqtt client`. New ones go here, because programs match on [`MqttClientCommand`].
-#[derive(Subcommand)]
-pub(super) enum ClientCommand {
-    #[command(flatten)]
-    Basic(Box<MqttClientCommand>),
     /// Changes an existing client. A disabled client stays disabled.
     #[command(after_help = "Example: fleetline mqtt client update pump-7 --attribute site=north
 The client keeps what isn't given, but --publish and --subscribe replace both lists together.")]
     Update {
         #[command(flatten)]
-        args: Box<CreateMqttClientArgs>,
+        args: CreateMqttClientArgs,
         /// Accept its connections again.
         #[arg(long, conflicts_with = "disable")]
         enable: bool,
@@ -74,11 +68,11 @@ The client keeps what isn't given, but --publish and --subscribe replace both li
     },
 }
 
-fleetline_types::debug_without_secrets!(enum ClientCommand { Basic(command), Update { args }, Password { name } });
+fleetline_types::debug_without_secrets!(enum ClientCommand { Create(args), List {}, Show { name }, Delete { name }, Update { args }, Password { name } });
 
 /// The description of an MQTT client.
 #[derive(Args)]
-pub struct CreateMqttClientArgs {
+pub(super) struct CreateMqttClientArgs {
     /// Its name, which is its MQTT user name.
     name: String,
     /// Its password. A new client without other credentials gets a random one.
@@ -88,7 +82,7 @@ pub struct CreateMqttClientArgs {
     #[arg(long, value_name = "FILE.pem")]
     certificate: Vec<PathBuf>,
     /// Accept any certificate for its name from one of the hub's CAs (`fleetline hub settings show authorities`).
-    #[arg(long = "by-ca", alias = "by-authority")]
+    #[arg(long = "by-ca")]
     by_authority: bool,
     /// Accept a token for its name from the hub's OIDC provider (`fleetline hub settings show oidc`).
     #[arg(long)]
@@ -131,9 +125,10 @@ pub(super) async fn run(
     hub: &HubArgs,
     context: &ContextArgs,
     command: ClientCommand,
+    format: Format,
 ) -> Result<(), CliError> {
-    let command = match command {
-        ClientCommand::Basic(command) => *command,
+    match command {
+        ClientCommand::Create(args) => create(rest, hub, &context.context, &args, format).await?,
         ClientCommand::Update { mut args, enable } => {
             let Some(before) = Client::find(rest, &args.name).await? else {
                 return Err(CliError::Failed(format!(
@@ -142,26 +137,23 @@ pub(super) async fn run(
                 )));
             };
             args.disable |= before.disabled && !enable;
-            MqttClientCommand::Create(*args)
+            create(rest, hub, &context.context, &args, format).await?;
         }
-        ClientCommand::Password { name, password } => return set_password(rest, &name, password).await,
-    };
-    match command {
-        MqttClientCommand::Create(args) => create(rest, hub, &context.context, &args).await?,
-        MqttClientCommand::List => {
+        ClientCommand::Password { name, password } => set_password(rest, &name, password, format).await?,
+        ClientCommand::List => {
             let names = rest.call(Call::new(Method::GET, &["hub", "mqtt", "clients"])).await?.json()?;
-            if crate::output::print_json(&names) {
+            if format.print_json(&names) {
                 return Ok(());
             }
             for name in names.as_array().into_iter().flatten().filter_map(Value::as_str) {
                 say!("{}", escape::line(name));
             }
         }
-        MqttClientCommand::Show { name } => {
+        ClientCommand::Show { name } => {
             let found = rest.call(call(Method::GET, &name)).await?.json()?;
-            say!("{found:#}");
+            say!("{}", format.document(format!("{found:#}")));
         }
-        MqttClientCommand::Delete { name } => {
+        ClientCommand::Delete { name } => {
             rest.call(call(Method::DELETE, &name)).await?;
             say!("{name} is removed");
         }
@@ -169,11 +161,16 @@ pub(super) async fn run(
     Ok(())
 }
 
-async fn set_password(rest: &mut Rest, name: &str, given: Option<String>) -> Result<(), CliError> {
+async fn set_password(
+    rest: &mut Rest,
+    name: &str,
+    given: Option<String>,
+    format: Format,
+) -> Result<(), CliError> {
     let is_generated = given.is_none();
     let password = given.map_or_else(new_password, Ok)?;
     rest.call(call(Method::PATCH, name).json(&json!({ "password": password }))).await?;
-    if crate::output::print_json(&json!({ "name": name, "password": is_generated.then_some(&password) })) {
+    if format.print_json(&json!({ "name": name, "password": is_generated.then_some(&password) })) {
         return Ok(());
     }
     if is_generated {
@@ -234,6 +231,7 @@ async fn create(
     hub: &HubArgs,
     folder: &Path,
     args: &CreateMqttClientArgs,
+    format: Format,
 ) -> Result<(), CliError> {
     let name = &args.name;
     if name.is_empty() {
@@ -243,14 +241,14 @@ async fn create(
     let client = args.applied_to(before.as_ref())?;
     let needs_password = before.is_none() && args.password.is_none() && !args.has_other_credentials();
     let generated = needs_password.then(new_password).transpose()?;
-    let mut body = client.body(before.as_ref());
+    let mut body = client.body();
     if let Some(password) = args.password.as_ref().or(generated.as_ref()) {
         body["password"] = password.as_str().into();
     }
     rest.call(call(Method::PUT, name).json(&body)).await?;
     let changes: Vec<String> = before.iter().flat_map(|before| client.changes_from(before)).collect();
     let data = json!({ "name": name, "password": generated, "client": client, "changes": changes });
-    if crate::output::print_json(&data) {
+    if format.print_json(&data) {
         return Ok(());
     }
     if let Some(password) = generated {
@@ -293,9 +291,16 @@ mod tests {
     }
 
     async fn update(hub: &FakeHub, enable: bool) -> Result<(), CliError> {
-        let args = Box::new(Line::parse_from(["update", "pump", "--subscribe", "a"]).args);
+        let args = Line::parse_from(["update", "pump", "--subscribe", "a"]).args;
         let context = ContextArgs { context: PathBuf::new() };
-        run(&mut hub.rest(), &HubArgs::default(), &context, ClientCommand::Update { args, enable }).await
+        run(
+            &mut hub.rest(),
+            &HubArgs::default(),
+            &context,
+            ClientCommand::Update { args, enable },
+            Format::Text,
+        )
+        .await
     }
 
     #[tokio::test]
@@ -337,6 +342,6 @@ mod tests {
             "publish": [OWN_TOPICS], "subscribe": [OWN_TOPICS], "denyPublish": [], "denySubscribe": [],
             "disabled": false, "thumbprints": [], "byAuthority": false, "byToken": false, "attributes": {},
         });
-        assert_eq!(after(&["--replace"]).body(Some(&before)), expected);
+        assert_eq!(after(&["--replace"]).body(), expected);
     }
 }

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use fleetline_acl::{LEVEL_HEADER, Rules};
+use fleetline_acl::Rules;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -37,8 +37,6 @@ use crate::rest::{Call, Rest};
 
 /// The setting for anonymous clients, and the name of the rule that an import writes into it.
 const ANONYMOUS: (&str, &str) = ("mqtt-anonymous", "imported");
-/// The feature level of a hub that doesn't report its level.
-const OLD_LEVEL: u32 = 2;
 
 /// The arguments of `mqtt import`.
 #[derive(Args, Debug, Default)]
@@ -64,7 +62,7 @@ pub(super) struct ImportArgs {
     #[arg(long, value_name = "NETWORK", requires = "anonymous")]
     pub(super) network: Vec<String>,
     /// Let users that have rules but no password log in with a certificate from one of the hub's CAs.
-    #[arg(long = "by-ca", alias = "by-authority")]
+    #[arg(long = "by-ca")]
     pub(super) by_authority: bool,
     /// EMQX's `authorization.no_match` is `allow`: permit what no rule matches.
     #[arg(long, requires = "acl")]
@@ -78,8 +76,8 @@ pub(super) async fn run(rest: &mut Rest, args: &ImportArgs) -> Result<(), CliErr
     let mut report = Report::default();
     let input = Input::read(args, &mut report);
     report.check()?;
-    let (level, existing) = existing_clients(rest, &input).await?;
-    let plan = plan::make(&input, args, &existing, level, &mut report)?;
+    let existing = existing_clients(rest, &input).await?;
+    let plan = plan::make(&input, args, &existing, &mut report)?;
     let anonymous = match &plan.anonymous {
         Some(rules) => Some(anonymous_setting(rest, rules, args, &mut report).await?),
         None => None,
@@ -101,20 +99,15 @@ pub(super) async fn run(rest: &mut Rest, args: &ImportArgs) -> Result<(), CliErr
     Ok(())
 }
 
-/// The cluster's feature level, and those of the imported clients that the hub has already.
-async fn existing_clients(
-    rest: &mut Rest,
-    input: &Input,
-) -> Result<(u32, BTreeMap<String, Client>), CliError> {
-    let reply = rest.call(Call::new(Method::GET, &["hub", "mqtt", "clients"])).await?;
-    let level = reply.header(LEVEL_HEADER).and_then(|level| level.parse().ok()).unwrap_or(OLD_LEVEL);
-    let names = reply.json()?;
+/// The imported clients that the hub has already.
+async fn existing_clients(rest: &mut Rest, input: &Input) -> Result<BTreeMap<String, Client>, CliError> {
+    let names = rest.call(Call::new(Method::GET, &["hub", "mqtt", "clients"])).await?.json()?;
     let names: BTreeSet<&str> = names.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     let mut existing = BTreeMap::new();
     for user in input.users.iter().filter(|user| names.contains(user.name.as_str())) {
         existing.extend(Client::find(rest, &user.name).await?.map(|client| (user.name.clone(), client)));
     }
-    Ok((level, existing))
+    Ok(existing)
 }
 
 /// The request that stores the rule for anonymous clients, beside the setting's other rules.

@@ -7,6 +7,7 @@ use fleetline_saved::escape;
 use http::Method;
 
 use crate::CliError;
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 
 /// The hub searches its log and asks all nodes before it answers.
@@ -58,7 +59,7 @@ fn change(method: Method, target: &RuleTarget) -> Call {
 }
 
 /// Runs the command, and prints the rules as they are afterwards.
-pub(super) async fn run(rest: &mut Rest, command: MqttRuleCommand) -> Result<(), CliError> {
+pub(super) async fn run(rest: &mut Rest, command: MqttRuleCommand, format: Format) -> Result<(), CliError> {
     let call = match command {
         MqttRuleCommand::List => call(Method::GET),
         MqttRuleCommand::Set { target, levels: None } => change(Method::PUT, &target),
@@ -68,7 +69,7 @@ pub(super) async fn run(rest: &mut Rest, command: MqttRuleCommand) -> Result<(),
         MqttRuleCommand::Delete { target } => change(Method::DELETE, &target),
     };
     let rules = rest.call(call).await?.json()?;
-    if crate::output::print_json(&rules) {
+    if format.print_json(&rules) {
         return Ok(());
     }
     let rules = rules.as_array().map(Vec::as_slice).unwrap_or_default();

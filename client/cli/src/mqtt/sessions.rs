@@ -9,7 +9,7 @@ use http::Method;
 use serde_json::Value;
 
 use crate::CliError;
-use crate::output::Details;
+use crate::output::{Details, Format};
 use crate::rest::{Call, Rest};
 use crate::table::items;
 
@@ -37,9 +37,9 @@ pub(super) enum SessionCommand {
     },
 }
 
-pub(super) async fn run(rest: &mut Rest, command: SessionCommand) -> Result<(), CliError> {
+pub(super) async fn run(rest: &mut Rest, command: SessionCommand, format: Format) -> Result<(), CliError> {
     match command {
-        SessionCommand::List { from } => list(rest, &from, Details::Stdout).await?,
+        SessionCommand::List { from } => list(rest, &from, Details::Stdout, format).await?,
         SessionCommand::Disconnect { id } => {
             rest.call(Call::new(Method::POST, &["hub", "mqtt", "sessions", &id, "disconnect"])).await?;
             say!("{} is disconnected", escape::line(&id));
@@ -52,10 +52,15 @@ pub(super) async fn run(rest: &mut Rest, command: SessionCommand) -> Result<(), 
     Ok(())
 }
 
-pub(super) async fn list(rest: &mut Rest, from: &str, details: Details) -> Result<(), CliError> {
+pub(super) async fn list(
+    rest: &mut Rest,
+    from: &str,
+    details: Details,
+    format: Format,
+) -> Result<(), CliError> {
     let call = Call::new(Method::GET, &["hub", "mqtt", "sessions"]).query("from", from);
     let rows = rest.call(call).await?.json()?;
-    if crate::output::print_json(&rows) {
+    if format.print_json(&rows) {
         return Ok(());
     }
     for row in items(&rows) {

@@ -46,14 +46,12 @@ impl Client {
         client.map_err(|error| CliError::Failed(format!("the hub's answer can't be read: {error}")))
     }
 
-    /// The body of the PUT that replaces `before` with this client.
-    pub(super) fn body(&self, before: Option<&Client>) -> Value {
+    /// The body of the PUT that stores this client.
+    pub(super) fn body(&self) -> Value {
         let mut body = json!(self);
-        // The hub keeps a deny list that isn't named, and release 0.2.0 refuses one that is.
-        if before.is_some_and(|before| before.rules.denies()) {
-            body["denyPublish"] = json!(self.rules.deny_publish);
-            body["denySubscribe"] = json!(self.rules.deny_subscribe);
-        }
+        // The hub keeps a deny list that isn't named, so empty lists are named too.
+        body["denyPublish"] = json!(self.rules.deny_publish);
+        body["denySubscribe"] = json!(self.rules.deny_subscribe);
         body
     }
 

@@ -52,7 +52,7 @@ pub enum RouteCommand {
   fleetline route set hot --condition ''
       An empty text removes that part.
 
-Create the endpoint first, with `fleetline endpoint set`. From feature level 4 on, waiting messages keep their condition.")]
+Create the endpoint first, with `fleetline endpoint set`. Waiting messages keep their condition.")]
     Set(Box<SetArgs>),
     /// Deletes a route. Its endpoints remain.
     #[command(after_help = "Example:

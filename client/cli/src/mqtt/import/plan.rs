@@ -4,8 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use fleetline_acl::{CLIENT_BYTES_MAX, Rules, hash, needs_level};
-use fleetline_types::Feature;
+use fleetline_acl::{CLIENT_BYTES_MAX, Rules};
 use serde_json::Value;
 
 use super::super::stored::{Client, new_password};
@@ -35,7 +34,6 @@ pub(super) fn make(
     input: &Input,
     args: &ImportArgs,
     existing: &BTreeMap<String, Client>,
-    level: u32,
     report: &mut Report,
 ) -> Result<Plan, CliError> {
     let open = Acl::open();
@@ -70,17 +68,9 @@ pub(super) fn make(
             }
         }
         client.by_authority |= args.by_authority && user.secret == Secret::Missing;
-        let write = write(user, &client, before, report)?;
-        let has_new_hash = matches!(&user.secret, Secret::Hash(text) if hash::needs_level(text));
-        if !Feature::MqttAccessRules.is_enabled_at(level) && (has_new_hash || client.rules.denies()) {
-            report.error(
-                "the hub",
-                needs_level("deny rules, and hashes other than $7$ and EMQX's SHA,", level),
-            );
-        }
-        writes.push(write);
+        writes.push(write(user, &client, before, report)?);
     }
-    Ok(Plan { writes, anonymous: anonymous(input.acl.as_ref().unwrap_or(&open), args, level, report) })
+    Ok(Plan { writes, anonymous: anonymous(input.acl.as_ref().unwrap_or(&open), args, report) })
 }
 
 /// Replaces a client's rules, but keeps its deny rules.
@@ -105,7 +95,7 @@ fn write(
     report: &mut Report,
 ) -> Result<Write, CliError> {
     let name = &user.name;
-    let mut body = client.body(before);
+    let mut body = client.body();
     match &user.secret {
         Secret::Hash(hash) => body["passwordHash"] = hash.as_str().into(),
         Secret::Password(password) => body["password"] = password.as_str().into(),
@@ -142,7 +132,7 @@ fn write(
 }
 
 /// Only the old broker's configuration says whether it accepted anonymous clients, so the operator has to ask for them.
-fn anonymous(acl: &Acl, args: &ImportArgs, level: u32, report: &mut Report) -> Option<Rules> {
+fn anonymous(acl: &Acl, args: &ImportArgs, report: &mut Report) -> Option<Rules> {
     if !args.anonymous {
         for rule in acl.only_anonymous() {
             let filter = rule.filter.as_deref().unwrap_or_default();
@@ -151,10 +141,6 @@ fn anonymous(acl: &Acl, args: &ImportArgs, level: u32, report: &mut Report) -> O
             );
             report.note(&rule.place, text);
         }
-        return None;
-    }
-    if !Feature::MqttAccessRules.is_enabled_at(level) {
-        report.error("the hub", needs_level("anonymous clients", level));
         return None;
     }
     Some(acl.rules_for(None, report))

@@ -48,18 +48,17 @@ fn assert_lines(lines: &[String], expected: &[&str]) {
     }
 }
 
-fn import_into(existing: Value, level: u32, files: &[(&str, &str)], args: ImportArgs) -> Outcome {
+fn import_into(existing: Value, files: &[(&str, &str)], args: ImportArgs) -> Outcome {
     let (_folder, args) = arguments(files, args);
     let mut report = Report::default();
     let input = Input::read(&args, &mut report);
-    let plan =
-        plan::make(&input, &args, &serde_json::from_value(existing).unwrap(), level, &mut report).unwrap();
+    let plan = plan::make(&input, &args, &serde_json::from_value(existing).unwrap(), &mut report).unwrap();
     let clients = plan.writes.into_iter().map(|write| (write.name, write.body)).collect();
     Outcome { clients, anonymous: plan.anonymous, report }
 }
 
 fn import(files: &[(&str, &str)]) -> Outcome {
-    import_into(json!({}), 3, files, ImportArgs::default())
+    import_into(json!({}), files, ImportArgs::default())
 }
 
 #[test]
@@ -87,7 +86,7 @@ fn mosquitto_rules_keep_their_meaning() {
         assert_eq!(done.anonymous, None);
     }
     let args = ImportArgs { anonymous: true, by_authority: true, ..ImportArgs::default() };
-    let done = import_into(json!({}), 3, &[("acl", acl)], args);
+    let done = import_into(json!({}), &[("acl", acl)], args);
     assert_eq!(done.clients["by-certificate"]["byAuthority"], true);
     let anonymous = done.anonymous.unwrap();
     assert_eq!((anonymous.publish, anonymous.subscribe), (vec![], vec!["public/#".to_owned()]));
@@ -120,13 +119,13 @@ fn an_existing_client_is_neither_enabled_nor_widened_silently() {
     let old =
         json!({ "publish": ["a"], "denyPublish": ["lock"], "disabled": true, "attributes": { "site": 1 } });
     let passwd = format!("old:{HASH}\nnew:{HASH}");
-    let done = import_into(json!({ "old": old }), 3, &[("passwd", &passwd)], ImportArgs::default());
+    let done = import_into(json!({ "old": old }), &[("passwd", &passwd)], ImportArgs::default());
     assert_eq!(
         (done.rules("old"), done.rules("new")),
         (["a", "", "lock", ""].map(String::from), ["#", "# $SYS/#", "", ""].map(String::from))
     );
     let files = [("passwd", passwd.as_str()), ("acl", "user old\ntopic write #")];
-    let done = import_into(json!({ "old": old }), 3, &files, ImportArgs::default());
+    let done = import_into(json!({ "old": old }), &files, ImportArgs::default());
     assert_eq!(done.rules("old"), ["#", "", "lock", ""]);
     assert_eq!(
         (&done.clients["old"]["disabled"], &done.clients["old"]["attributes"]),
@@ -140,15 +139,6 @@ fn an_existing_client_is_neither_enabled_nor_widened_silently() {
         "keeps its deny rule",
     ];
     assert_lines(&done.report.notes, &notes);
-}
-
-#[test]
-fn a_cluster_with_old_nodes_gets_nothing_that_they_would_ignore() {
-    let at_level_2 =
-        |files: &[(&str, &str)]| import_into(json!({}), 2, files, ImportArgs::default()).report.errors;
-    assert_lines(&at_level_2(&[("passwd", &format!("a:{HASH}"))]), &[]);
-    assert_lines(&at_level_2(&[("passwd", "a:PBKDF2$sha512$1$AA==$AA==")]), &["feature level 3"]);
-    assert_lines(&at_level_2(&[("acl", "user a\ntopic deny b")]), &["feature level 3"]);
 }
 
 #[test]
@@ -170,7 +160,7 @@ fn emqx_users_as_spreadsheets_save_them() {
     }
     assert_eq!(import(&[("users", "user_id,password\na, b ")]).clients["a"]["password"], " b ");
     let args = ImportArgs { emqx_pbkdf2: Some("sha256:4096".to_owned()), ..ImportArgs::default() };
-    let done = import_into(json!({}), 3, &[("users", "user_id,password_hash,salt\na,68617368,salt")], args);
+    let done = import_into(json!({}), &[("users", "user_id,password_hash,salt\na,68617368,salt")], args);
     assert_eq!(done.clients["a"]["passwordHash"], "PBKDF2$sha256$4096$c2FsdA==$aGFzaA==");
     for (text, cause) in [
         ("a,b", "name the columns"),
@@ -243,7 +233,7 @@ fn emqx_database_rules_for_a_user_come_before_those_for_all() {
         &["entry 1, rule 2: the rule is skipped", "what no rule matches is denied"],
     );
     let done =
-        import_into(json!({}), 3, &files, ImportArgs { emqx_allow_unmatched: true, ..ImportArgs::default() });
+        import_into(json!({}), &files, ImportArgs { emqx_allow_unmatched: true, ..ImportArgs::default() });
     assert_eq!(done.rules("pump")[2], "site/#");
     assert!(done.report.notes.concat().contains("site/# now also overrides site/7/#"));
     let misspelled = import(&[("rules.json", r#"{"Username": "pump", "rules": []}"#)]);
