@@ -1,6 +1,9 @@
 //! The script that a node of each release runs before its folder is kept: every command, and a row of every kind left
 //! behind.
 //!
+//! The script proposes raw entries, past the guard that raises a partition's level. It starts at level 1 and rises, as an old hub
+//! does, so the log has entries on both sides of the rise.
+//!
 //! A command that is added to one of the enums doesn't compile here until it has a name in [`names`], and the test
 //! fails until the script uses it. Times are the script's own, so that rows come out alike.
 
@@ -46,7 +49,8 @@ names!(OPS, op_name, Op, PutDevice DeleteDevice PatchTwin PatchReported OpenSess
 names!(STREAM, stream_name, StreamCommand, Append GroupJoin GroupRelease GroupRemove Claim Checkpoint Trim
     RaiseLevel Mark Compact StartAt);
 names!(CONTROL, control_name, ControlCommand, Bootstrap AddNode SetDraining RemoveNode ReplaceNode SetPlacement
-    PlacementReached CreateToken RaiseFeatureLevel SetRetention SetReplicas PutHubSetting Drain);
+    PlacementReached CreateToken RaiseFeatureLevel SetRetention SetReplicas PutHubSetting Drain
+    RaiseWithoutRouting);
 
 /// Both forms of a commit, which is a struct.
 const COMMITS: [&str; 2] = ["Commit", "Commit that forgets"];

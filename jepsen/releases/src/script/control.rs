@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use fleetline_cluster::ControlCommand;
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog, StreamRetention};
-use fleetline_types::{Feature, NodeId, PartitionId, TimestampMs};
+use fleetline_types::{FEATURE_LEVEL, Feature, LEVEL_MIN, NodeId, PartitionId, TimestampMs};
 
 use super::{START, Script};
 use crate::node::PARTITIONS;
@@ -55,9 +55,9 @@ pub(super) async fn of_level_3(script: &mut Script<'_>) {
 /// Upgrades all nodes again, raises the feature level, and uses the commands of level 4.
 pub(super) async fn of_level_4(script: &mut Script<'_>) {
     for disk in ["a", "c", "e", "f"] {
-        script.control(add(disk, Feature::ReplicationFactor.level()), true).await;
+        script.control(add(disk, Feature::FirstVoters.level()), true).await;
     }
-    script.control(ControlCommand::RaiseFeatureLevel { to: Feature::ReplicationFactor.level() }, true).await;
+    script.control(ControlCommand::RaiseFeatureLevel { to: Feature::FirstVoters.level() }, true).await;
     script.control(ControlCommand::SetReplicas { replicas: 5 }, true).await;
     script.control(ControlCommand::SetReplicas { replicas: 2 }, false).await;
     // Node 3 is draining already.
@@ -66,6 +66,15 @@ pub(super) async fn of_level_4(script: &mut Script<'_>) {
     let (_, mut catalog) = catalogs();
     catalog.set_configs("kept", [("cleanup.policy".to_owned(), "compact".to_owned())].into()).unwrap();
     script.control(put_catalog(&catalog, 2), true).await;
+}
+
+/// Upgrades all nodes to this release, and raises the feature level with each of the two commands.
+pub(super) async fn of_current_level(script: &mut Script<'_>) {
+    for disk in ["a", "c", "e", "f"] {
+        script.control(add(disk, FEATURE_LEVEL), true).await;
+    }
+    script.control(ControlCommand::RaiseWithoutRouting { to: LEVEL_MIN }, true).await;
+    script.control(ControlCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }, true).await;
 }
 
 fn put_catalog(catalog: &StreamCatalog, expected_version: u64) -> ControlCommand {

@@ -212,6 +212,7 @@ pub(super) async fn run(script: &mut Script<'_>) {
     guarded_appends(script).await;
     super::runs::run(script).await;
     super::control::of_level_4(script).await;
+    super::control::of_current_level(script).await;
     super::devices::identities_of_level_4(script).await;
     super::devices::edge_gateway(script).await;
     super::devices::activity(script).await;
