@@ -3,7 +3,7 @@
 //! Such a connection has no session and no will. Its requests are answered one at a time, and it can use no other topics.
 //!
 //! A registration is answered with the status 202, as in Azure, but the body has the final result. Some devices read that body,
-//! and some poll. A device that does neither gets the status 200 after a delay, because release 0.3.0 has sent only that status.
+//! and some poll. A device that does neither gets the status 200 after a delay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -224,11 +224,9 @@ impl Registration {
             encode::puback(out, self.version, id, reason::SUCCESS);
         }
         let body = body.to_string();
-        // `fleetline demo` of release 0.3.0 sends this request, and takes any status but 200 for a failure.
-        let needs_200 = publish.payload.is_empty() && request.request_id == "1";
         let can_be_polled = result.as_ref().is_ok_and(|operation| self.registrar.can_be_polled(operation));
         self.repetition = None;
-        if status == 200 && request.operation_id.is_none() && can_be_polled && !needs_200 {
+        if status == 200 && request.operation_id.is_none() && can_be_polled {
             let topic = topics::response(status, request.request_id, None);
             self.repetition =
                 Some(Repetition { due: Instant::now() + REPEAT_DELAY, topic, body: body.clone() });

@@ -101,7 +101,6 @@ pub(crate) fn explain(why: &str) -> &str {
         "unavailable" => "the cluster doesn't answer now",
         "will_forbidden" => "the login has no permission to publish to this topic",
         "will_properties" => "the will has too many user properties",
-        "will_size" => "a will above 8 KiB needs feature level 3 (`fleetline cluster upgrade`)",
         "will_topic" => "the topic is too long, or contains a control character",
         other => other,
     }

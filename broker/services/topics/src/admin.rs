@@ -15,7 +15,6 @@ use crate::clients::registry::Changed;
 use crate::delivery::slow_subscribers::{SlowClient, slow_clients};
 use crate::error::TopicsError;
 use crate::service::Topics;
-use crate::topic_rule_change::check_rules_level;
 use crate::topic_rules::placement;
 
 impl Topics {
@@ -66,7 +65,6 @@ impl Topics {
         change: placement::Change,
         ignore_stored: bool,
     ) -> Result<(), TopicsError> {
-        check_rules_level(&*self.cluster)?;
         let removed = change.levels.is_none().then(|| change.prefix.clone());
         self.ensure().await?.change_rule(change, ignore_stored).await?;
         if let Some(prefix) = removed {

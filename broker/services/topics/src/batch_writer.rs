@@ -1,4 +1,4 @@
-//! An idempotent producer, with which bridges and `topic-streams` append to partitions.
+//! An idempotent producer, with which `topic-streams` appends to partitions.
 //!
 //! Invariant: a batch that is sent again because its answer was lost is stored once.
 

@@ -152,17 +152,6 @@ impl Broker {
         self.subscribers.subscribe(filter, subscriber).await
     }
 
-    /// Like [`Subscriptions::subscribe_all_anew`], for one filter.
-    ///
-    /// # Errors
-    /// As [`Broker::subscribe`].
-    pub async fn subscribe_anew(&self, filter: &str, subscriber: &Subscriber) -> Joined {
-        self.subscribers
-            .subscribe_all_anew(&subscriber.mailbox, &[(subscriber.number, filter)])
-            .await
-            .swap_remove(0)
-    }
-
     /// Makes the retention of device partitions keep the telemetry that waits for these filters. Call it for a persistent
     /// session's subscriptions with QoS 1 or 2, before they are acknowledged.
     pub async fn keep_telemetry_for(&self, filters: &[&str]) {

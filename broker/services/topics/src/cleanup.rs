@@ -142,8 +142,9 @@ mod tests {
     use fleetline_types::TimestampMs;
 
     use super::*;
+    use crate::clients::Rights;
     use crate::service::{Topics, TopicsOptions};
-    use crate::sessions::open::OpenRequest;
+    use crate::sessions::open::{OpenRequest, Opened};
     use crate::sessions::rows::WillRow;
     use crate::shared_subscriptions::rows::{GRACE_PERIOD_MS, MemberRow, SHARE, SHARES, ShareRow};
 
@@ -161,7 +162,7 @@ mod tests {
             let opening =
                 OpenRequest { client: connection.to_string(), will: will.clone(), ..OpenRequest::default() };
             let place = ConnectionPlace { node: 2, incarnation: 1, connection };
-            broker.sessions.open(&opening, &place, || true).await.unwrap();
+            broker.sessions.open(&opening, &Rights::all(), &place, || true).await.unwrap();
         }
         *hub.asks.delay_max.lock() = Duration::from_millis(50);
         tokio::spawn(topics.clone().run());
@@ -179,8 +180,11 @@ mod tests {
         let broker = topics.opened().unwrap();
         let partition = PartitionId::of_topics(0);
         let opening = OpenRequest { client: "kept".to_owned(), expiry_secs: 3600, ..OpenRequest::default() };
-        let (session, _) =
-            broker.sessions.open(&opening, &ConnectionPlace::default(), || true).await.unwrap();
+        let Opened { session, .. } = broker
+            .sessions
+            .open(&opening, &Rights::all(), &ConnectionPlace::default(), || true)
+            .await
+            .unwrap();
         // The share's own estimate is wrong in both directions.
         for (client, until_ms) in [("kept", 0), ("deleted", u64::MAX)] {
             let member = MemberRow {
@@ -211,7 +215,7 @@ mod tests {
             let opening =
                 OpenRequest { client: client.to_owned(), expiry_secs: 60, ..OpenRequest::default() };
             let place = ConnectionPlace { node: 1, incarnation, connection: connection.link.id };
-            broker.sessions.open(&opening, &place, || true).await.unwrap();
+            broker.sessions.open(&opening, &Rights::all(), &place, || true).await.unwrap();
         }
         let mut nodes = NodeWatch { now: [(NodeId(1), 1)].into(), ..NodeWatch::default() };
         sweep(broker, partition, &mut nodes).await;
@@ -233,7 +237,7 @@ mod tests {
         ended.link.opened(1);
         let opening = OpenRequest { client: "taken".to_owned(), ..OpenRequest::default() };
         let elsewhere = ConnectionPlace { node: 2, incarnation: 1, connection: 1 };
-        broker.sessions.open(&opening, &elsewhere, || true).await.unwrap();
+        broker.sessions.open(&opening, &Rights::all(), &elsewhere, || true).await.unwrap();
         let no_owners = [u64::from(PartitionId::of_topics(0).0)];
         crate::sessions::fencing::on_call(&broker.sessions, &connections, NodeId(1), &no_owners)
             .await

@@ -20,7 +20,7 @@ pub(crate) fn is_sendable(text: &str, are_allowed: impl FnOnce() -> bool) -> boo
 /// Checks the topic of a new message.
 #[inline]
 pub(crate) fn check_topic(devices: &dyn DeviceHub, topic: &str) -> Result<(), InvalidTopic> {
-    match names::check_topic(topic, || devices.feature_level()) {
+    match names::check_topic(topic) {
         Err(InvalidTopic::ControlCharacter) if is_sendable(topic, || are_allowed(devices)) => Ok(()),
         checked => checked,
     }

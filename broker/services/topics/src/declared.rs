@@ -126,11 +126,10 @@ impl Resources for DeclaredClients {
 
     async fn check(&self, entry: Entry<'_>, _plan: &Plan) -> ResourceResult<Value> {
         let change = self.change(entry).await?;
-        let level = self.0.devices.feature_level();
-        let hash = change.new_hash(level, |_| "a new hash".to_owned()).map_err(invalid)?;
+        let hash = change.new_hash(|_| "a new hash".to_owned()).map_err(invalid)?;
         let before = self.find(entry.name).await?;
         let after =
-            change.apply(before.as_ref(), hash.as_ref(), level).map_err(|text| located(text, entry.value))?;
+            change.apply(before.as_ref(), hash.as_ref()).map_err(|text| located(text, entry.value))?;
         Ok(describe(&after.unwrap_or_default()))
     }
 

@@ -187,7 +187,7 @@ impl Topics {
     async fn list_clients(self: Arc<Self>) -> RestResult {
         let level = self.devices.feature_level();
         let mut response = self.client_names().await?;
-        // The feature level tells an import which rules and hashes the cluster can store.
+        // Without this header, the CLI of release 0.5.0 imports no deny rules and only some password hashes.
         response.headers_mut().insert(LEVEL_HEADER, level.into());
         Ok(response)
     }

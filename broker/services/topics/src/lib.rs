@@ -33,7 +33,6 @@ mod bridges;
 mod broker;
 mod cleanup;
 pub mod clients;
-mod compat;
 mod control_characters;
 mod declared;
 mod delivery;
@@ -62,8 +61,6 @@ pub mod wire;
 
 /// The calls of a shared subscription's members.
 pub mod shares {
-    #[doc(hidden)]
-    pub use crate::compat::{BEAT, PlaceRow};
     pub use crate::positions::PositionRow;
     pub use crate::shared_subscriptions::coordinator::{HEARTBEAT_INTERVAL, SharedSubscriptions};
     pub use crate::shared_subscriptions::rows::ShareCall;
@@ -71,8 +68,6 @@ pub mod shares {
 
 pub use backlog::forbidden::report_forbidden;
 pub use broker::Broker;
-#[doc(hidden)]
-pub use compat::{Before, ContestRow, Open, Retained, Woken};
 pub use delivery::mailbox::{Delivery, Mailbox, Matched};
 pub use delivery::records::messages;
 pub use delivery::tail::Subscriber;

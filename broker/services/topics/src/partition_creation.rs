@@ -6,23 +6,21 @@
 //! A node with the option `topic_partitions` creates them at its start, so their number doesn't depend on which node gets the first
 //! client. The control group stores the first number that it gets, and all nodes use that number.
 //!
-//! Every node that sees the partitions appear holds its clients back until each partition has a leader and all its voters. A
-//! partition has all its voters from the start, unless a node of release 0.2.0 has created it during a rolling upgrade.
+//! Every node that sees the partitions appear holds its clients back until each partition has a leader and all its voters.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_topics::partitioning;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use futures::future::join_all;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
 use crate::error::TopicsError;
 
-/// The most topic partitions by default, and below [`Feature::ManyTopicPartitions`]. By default, a hub with fewer device partitions
-/// gets as many topic partitions.
+/// The most topic partitions by default. A hub with fewer device partitions gets as many topic partitions.
 const DEFAULT_MAX: u32 = 16;
 /// The most topic partitions that the control group places.
 const PARTITIONS_MAX: u32 = 64;
@@ -86,18 +84,6 @@ impl Creation {
     pub(crate) async fn create_partitions(&self, cluster: &dyn Cluster) -> Result<(), TopicsError> {
         let devices = cluster.devices();
         let count = self.requested().unwrap_or_else(|| devices.partitions().clamp(1, DEFAULT_MAX));
-        let (subject, feature) = if count > DEFAULT_MAX {
-            (format!("{count} topic partitions (the option topic_partitions)"), Feature::ManyTopicPartitions)
-        } else {
-            ("MQTT topics".to_owned(), Feature::Topics)
-        };
-        let level = cluster.hub().metadata().release.level;
-        if !feature.is_enabled_at(level) {
-            let needed = feature.level();
-            return Err(TopicsError::Refused(format!(
-                "{subject} need feature level {needed}, and this cluster is at {level}: `fleetline cluster upgrade` says when it rises"
-            )));
-        }
         Ok(devices.put_setting(partitioning::PARTITIONS_SETTING, count.to_string().into(), 0).await?)
     }
 }
@@ -126,7 +112,7 @@ mod tests {
     use fleetline_hub::memory::{MemoryHub, MemoryOptions};
     use fleetline_runtime::retry::is_transient;
     use fleetline_topics::message::Outgoing;
-    use fleetline_types::{FEATURE_LEVEL, TimestampMs};
+    use fleetline_types::TimestampMs;
 
     use super::*;
     use crate::delivery::tail::Subscriber;
@@ -137,11 +123,8 @@ mod tests {
     const SETTLE: Duration = Duration::from_secs(60);
 
     /// A hub of two nodes that has no topic partitions yet.
-    fn new_hub(partitions: u32, level: u32) -> Arc<MemoryHub> {
-        let hub =
-            MemoryHub::new(MemoryOptions { partitions, topics: 64, nodes: 2, ..MemoryOptions::default() });
-        hub.raise_level(level);
-        hub
+    fn new_hub(partitions: u32) -> Arc<MemoryHub> {
+        MemoryHub::new(MemoryOptions { partitions, topics: 64, nodes: 2, ..MemoryOptions::default() })
     }
 
     fn start(hub: &Arc<MemoryHub>, node: u64, requested: u32) -> Arc<Topics> {
@@ -153,7 +136,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_first_node_decides_the_number_of_partitions() {
         for (devices, requested, expected) in [(3, 0, 3), (32, 0, 16), (32, 2, 2), (1, 16, 16)] {
-            let hub = new_hub(devices, Feature::Topics.level());
+            let hub = new_hub(devices);
             for topics in [start(&hub, 1, requested), start(&hub, 2, 64)] {
                 assert_eq!(topics.ensure().await.unwrap().partitions().count(), expected);
             }
@@ -161,25 +144,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn more_than_16_partitions_are_created_once_the_feature_level_allows_them() {
-        let hub = new_hub(1, Feature::ManyTopicPartitions.level() - 1);
-        let topics = start(&hub, 1, 17);
+    async fn requested_partitions_are_created_without_a_client() {
+        let topics = start(&new_hub(1), 1, 17);
         tokio::spawn(topics.clone().run());
-        sleep(SETTLE).await;
-        let Err(TopicsError::Refused(text)) = topics.ensure().await else { panic!("not refused") };
-        assert!(
-            text.starts_with("17 topic partitions (the option topic_partitions) need feature level 5"),
-            "{text}"
-        );
-
-        hub.raise_level(FEATURE_LEVEL);
         sleep(SETTLE).await;
         assert_eq!(topics.opened().unwrap().partitions().count(), 17);
     }
 
     #[tokio::test(start_paused = true)]
     async fn messages_of_64_partitions_reach_a_subscriber_at_another_node() {
-        let hub = new_hub(1, FEATURE_LEVEL);
+        let hub = new_hub(1);
         let (one, other) = (start(&hub, 1, 64), start(&hub, 2, 0));
         let broker = one.ensure().await.unwrap();
         let names = (0..2000).map(|number| format!("site/{number}"));

@@ -1,7 +1,7 @@
 //! The numbers of this service's calls between nodes. Each call is defined next to its request type, and `service`
 //! registers the handlers.
 //!
-//! Invariant: a number is never reused. The call `INCARNATION` has no number.
+//! Invariant: a number is never reused, and 19 is retired. The call `INCARNATION` has no number.
 
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::{Method, ServiceId};
@@ -20,7 +20,6 @@ pub(crate) enum CallNumber {
     Disconnect = 16,
     SessionOwners = 17,
     RequestSweep = 18,
-    WillState = 19,
     RuleChange = 24,
 }
 

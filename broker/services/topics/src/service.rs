@@ -48,7 +48,7 @@ use crate::qos0::stored_filters::StoredFilters;
 use crate::sessions::fencing;
 use crate::sessions::fencing::{REQUEST_SWEEP, SESSION_OWNERS};
 use crate::sessions::lost_nodes::{CLOSED_CONNECTIONS, INCARNATION};
-use crate::sessions::takeover::{self, DISCONNECT, HAND_OVER, WILL_STATE};
+use crate::sessions::takeover::{self, DISCONNECT, HAND_OVER};
 use crate::shared_subscriptions::coordinator::SHARE_CALL;
 use crate::sys_counters::{COUNTERS, Counts, SysCounters, Traffic};
 use crate::topic_rule_change::{RULE_CHANGE, confirm_rules_version};
@@ -99,7 +99,7 @@ impl Topics {
         let topics = Arc::new(Topics {
             devices: cluster.devices(),
             bridge_owners: bridge_owners(cluster.devices()),
-            size_limit: Arc::new(MessageSizeLimit::new(cluster.clone())),
+            size_limit: Arc::new(MessageSizeLimit::new(cluster.devices())),
             cluster,
             connections,
             options,
@@ -191,7 +191,7 @@ impl Topics {
 
     /// Waits for the settings lease, unless nothing can be copied.
     async fn confirm_settings(&self, due: &[(PartitionId, Range<Offset>)]) -> Result<(), HubError> {
-        let may_copy = !due.is_empty() && self.opened().is_some_and(|broker| broker.backlogs.are_enabled());
+        let may_copy = !due.is_empty() && self.opened().is_some();
         if may_copy { self.devices.leased_settings().await.map(drop) } else { Ok(()) }
     }
 
@@ -276,18 +276,16 @@ impl Topics {
             if let Some(broker) = self.replicated().await {
                 return Some(broker);
             }
-            let mut may_retry = false;
-            if self.creation.requested().is_some() || !enabled_bridges(&*self.cluster).is_empty() {
-                match self.ensure().await {
-                    Ok(broker) => return Some(broker),
-                    Err(error) => may_retry = matches!(error, TopicsError::Hub(_)),
-                }
+            let is_needed =
+                self.creation.requested().is_some() || !enabled_bridges(&*self.cluster).is_empty();
+            if is_needed && let Ok(broker) = self.ensure().await {
+                return Some(broker);
             }
             tokio::select! {
                 biased;
                 changed = settings.changed() => changed.ok()?,
                 changed = leaders.changed() => changed.ok()?,
-                () = sleep(CREATION_RETRY_DELAY), if may_retry => {}
+                () = sleep(CREATION_RETRY_DELAY), if is_needed => {}
             }
         }
     }
@@ -335,7 +333,7 @@ impl Topics {
     /// The broker. Creates the topic partitions if the hub has none.
     ///
     /// # Errors
-    /// When the feature level is too low, or the control group doesn't answer.
+    /// When the control group doesn't answer.
     pub async fn ensure(&self) -> Result<&Broker, TopicsError> {
         if let Some(broker) = self.replicated().await {
             return Ok(broker);
@@ -371,7 +369,7 @@ impl Topics {
             _ if topic.starts_with('$') => {
                 return Err(refused(&"topics that begin with $ are reserved for the hub"));
             }
-            // An earlier release may have retained a message there, which must be removable.
+            // A message may have been retained there while such topics were allowed, and it must be removable.
             Err(InvalidTopic::ControlCharacter)
                 if message.retain && message.payload.is_empty() && !topic.contains('\0') => {}
             Err(error) => return Err(refused(&error)),
@@ -407,16 +405,6 @@ impl Topics {
     #[inline]
     pub fn check_topic(&self, topic: &str) -> Result<(), InvalidTopic> {
         control_characters::check_topic(&*self.devices, topic)
-    }
-
-    /// The cluster's feature level, which limits the length of topics and filters.
-    pub fn feature_level(&self) -> u32 {
-        self.devices.feature_level()
-    }
-
-    /// Whether all nodes handle large messages and large wills.
-    pub fn has_large_messages(&self) -> bool {
-        self.size_limit.has_large_messages()
     }
 
     /// The size limit of a packet from a client, and of a message from a bridge or a request.
@@ -518,9 +506,6 @@ fn router(topics: &Arc<Topics>) -> Router<Topics> {
         })
         .on(DISCONNECT, |topics, _, request| async move {
             Ok(takeover::on_call(&topics.connections, &request, Link::DISCONNECT).await)
-        })
-        .on(WILL_STATE, |topics, _, request| async move {
-            Ok(takeover::will_state(&topics.connections, &request))
         })
         .on(SESSION_OWNERS, |topics, _, numbers| async move {
             let sessions = &topics.broker_for_call()?.sessions;

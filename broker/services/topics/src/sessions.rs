@@ -33,13 +33,9 @@ mod wills;
 
 pub use self::expiry::NEVER_EXPIRES;
 pub use self::open::{OpenRequest, Opened};
-pub use self::ownership::Identity;
 pub(crate) use self::rows::StoredSession;
 pub use self::rows::{InFlightRow, RetainedRow, ScopeRow, SessionRow, SubscriptionRow, WillRow, WithheldRow};
 pub use self::store::{Session, Sessions};
 pub use self::subscription_journal::Journal;
+pub use self::suspension::follow_permissions;
 pub use crate::positions::CursorRow;
-
-// The names of release 0.2.0.
-#[doc(hidden)]
-pub use self::{InFlightRow as OpenRow, NEVER_EXPIRES as FOR_EVER, OpenRequest as Opening};

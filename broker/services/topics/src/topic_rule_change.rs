@@ -13,8 +13,9 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::Method;
+use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
 use fleetline_topics::message;
-use fleetline_types::{Feature, NodeId, PartitionId, TimestampMs};
+use fleetline_types::{NodeId, PartitionId, TimestampMs};
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -56,18 +57,6 @@ const SESSIONS_PAGE: usize = 1000;
 
 fn in_use(reason: &str) -> TopicsError {
     TopicsError::Refused(format!("the rule can't change now: {reason}"))
-}
-
-/// Fails if not all nodes know topic rules.
-pub(crate) fn check_rules_level(cluster: &dyn Cluster) -> Result<(), TopicsError> {
-    let level = cluster.hub().metadata().release.level;
-    if !Feature::TopicRules.is_enabled_at(level) {
-        return Err(TopicsError::Refused(format!(
-            "topic rules need feature level {needed}, and this cluster is at {level}: see `fleetline cluster upgrade`",
-            needed = Feature::TopicRules.level()
-        )));
-    }
-    Ok(())
 }
 
 /// Waits until this node knows the version of the rules that closes the prefix, and would still know it after a crash.
@@ -143,7 +132,7 @@ impl Broker {
             sleep(SETTLE_DELAY).await;
         }
         let settings = self.devices.settings();
-        for (name, bridge) in &settings.mqtt_bridges {
+        for (name, bridge) in settings.get(&MQTT_BRIDGES) {
             if let Some(route) = bridge.to.iter().find(|route| planned.moves_filter(&route.filter)) {
                 return Err(in_use(&format!("the bridge {name} forwards {:?}", route.filter)));
             }

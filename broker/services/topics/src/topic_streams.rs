@@ -28,6 +28,7 @@ use fleetline_runtime::leader::{leading_term, supervise, wait_for};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::property;
 use fleetline_topics::{Message, message, stream_copy};
@@ -112,7 +113,7 @@ pub(crate) async fn run_topic_streams(cluster: Arc<dyn Cluster>, partitions: Vec
         forward_partition(cluster.clone(), *partition, first.clone())
     });
     let wanted = || {
-        if cluster.devices().settings().topic_streams.is_empty() { BTreeMap::new() } else { all() }
+        if cluster.devices().settings().get(&TOPIC_STREAMS).is_empty() { BTreeMap::new() } else { all() }
     };
     let storing = first.run(wanted, |partition, (), start| store_cursor(cluster.clone(), partition, start));
     tokio::join!(biased; forwarding, storing);
@@ -139,12 +140,12 @@ async fn forward_partition(
 ) {
     let devices = cluster.devices();
     let forwarding_term =
-        || leading_term(&*devices, partition).filter(|_| !devices.settings().topic_streams.is_empty());
+        || leading_term(&*devices, partition).filter(|_| !devices.settings().get(&TOPIC_STREAMS).is_empty());
     loop {
         let term = wait_for(&*cluster, forwarding_term).await;
         let follower = Follower { start: first.start(&partition), ..FOLLOWER };
         let store = cursor_store(&*cluster, partition);
-        let wanted = devices.settings().topic_streams.clone();
+        let wanted = devices.settings().get(&TOPIC_STREAMS).clone();
         // A node that was down may lack a new event hub, and would pass its messages. While the control group is unavailable,
         // forwarding continues with the known setting.
         drop(timeout(SETTINGS_TIMEOUT, devices.latest_settings()).await);
@@ -183,11 +184,11 @@ impl Handler for StreamForwarder {
         let is_confirmed = devices.try_leased_settings().await.is_some();
         let settings = devices.settings();
         let from = self.unconfirmed_from.map_or(first, |from| from.min(first));
-        if self.wanted != settings.topic_streams {
+        if self.wanted != *settings.get(&TOPIC_STREAMS) {
             // A new event hub gets the messages of the last seconds, and those since the setting was last confirmed. The other
             // event hubs get them again.
             let start = FORWARDING_START.resolve(&*self.cluster, partition).await?;
-            self.wanted.clone_from(&settings.topic_streams);
+            self.wanted.clone_from(settings.get(&TOPIC_STREAMS));
             return Ok(from.min(start));
         }
         self.unconfirmed_from = (!is_confirmed).then_some(from);

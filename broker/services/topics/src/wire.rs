@@ -181,10 +181,6 @@ pub fn publish(
     encode::publish(out, version, &packet)
 }
 
-// The names of release 0.2.0.
-#[doc(hidden)]
-pub use self::{IncomingMessage as Stored, NumericProperties as Numbers, PublishHeader as Head};
-
 #[cfg(test)]
 mod tests {
     use fleetline_types::TimestampMs;

@@ -10,6 +10,7 @@ use fleetline_hub::devices::connections::Registered;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_mqtt::{ConnAck, Connect, Dialect, Limits, Packet, Sender, Version, encode, reason};
 use fleetline_settings::definitions::mqtt::MQTT;
+use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_topics_service::clients::Rights;
 use fleetline_topics_service::sessions::{Journal, OpenRequest, Opened, Session};
 use fleetline_topics_service::{Broker, Topics, TopicsError, connection_key};
@@ -135,7 +136,7 @@ async fn begin(
     // The limits are read after the confirmation, because an outdated expiry would end the session too early.
     let terms =
         ConnectionLimits::new(gateway.hub.settings().get(&MQTT), is_confirmed, topics, connect, dialect);
-    let sign_in = gateway.hub.settings().sign_in_version;
+    let sign_in = gateway.hub.settings().version(&OIDC);
     let assigned = connect.client_id.is_empty().then(|| {
         let mut drawn = [0; 8];
         gateway.hub.random(&mut drawn);
@@ -161,7 +162,7 @@ async fn begin(
     let address = peer.address.to_string();
     let opening = OpenRequest { client, login, address, fresh: connect.clean_start, expiry_secs, will };
     let is_there = || is_there.load(Ordering::Relaxed);
-    let opened = broker.sessions.open_with_rights(&opening, &rights, &place, is_there).await;
+    let opened = broker.sessions.open(&opening, &rights, &place, is_there).await;
     let Opened { session, journal, present, .. } = opened.map_err(|error| match error {
         TopicsError::OtherLogin => Refused::from(OTHER_LOGIN),
         error => unavailable("the session can't be opened", &error),

@@ -40,8 +40,6 @@ pub(super) const WILL_FORBIDDEN: Refusal =
     (reason::V311_NOT_AUTHORIZED, reason::NOT_AUTHORIZED, "will_forbidden");
 pub(super) const WILL_TOPIC: Refusal =
     (reason::V311_NOT_AUTHORIZED, reason::TOPIC_NAME_INVALID, "will_topic");
-pub(super) const WILL_SIZE: Refusal =
-    (reason::V311_SERVER_UNAVAILABLE, reason::PACKET_TOO_LARGE, "will_size");
 pub(super) const WILL_PROPERTIES: Refusal =
     (reason::V311_NOT_AUTHORIZED, reason::QUOTA_EXCEEDED, "will_properties");
 pub(super) const BAD_METHOD: Refusal =

@@ -425,7 +425,6 @@ impl Delivery {
         message.qos() > 0
             && session.is_persistent()
             && waiting.any(|subscription| subscription.row.was_permitted(message.topic()))
-            && client.broker.sessions.keeps_forbidden_messages()
     }
 
     /// Whether the client's permissions forbid a message that these subscriptions match, and no suspended subscription keeps it.

@@ -94,7 +94,7 @@ impl Connection {
                 // The will "offline" must not overtake the message "online".
                 self.publisher.drain(&self.client.broker, &self.session.stored).await;
             }
-            sessions.close_with(self.session.stored, self.session.journal).await
+            sessions.close(self.session.stored, self.session.journal).await
         };
         if close.graceful {
             drop(timeout(CLOSE_TIMEOUT, io.shutdown()).await);

@@ -13,8 +13,6 @@ use crate::limits::silence_allowed;
 
 /// The longest session expiry interval, in seconds.
 pub(super) const SESSION_EXPIRY_MAX_SECS: u32 = 90 * 24 * 60 * 60;
-/// The largest stored will that nodes of release 0.2.0 have room for: that of a CONNECT of 8 KiB.
-pub(super) const SMALL_WILL_BYTES: usize = 9 << 10;
 /// The size limit of a client ID.
 pub(super) const CLIENT_ID_BYTES_MAX: usize = 256;
 /// The most messages in flight to a client.

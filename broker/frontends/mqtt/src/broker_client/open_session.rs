@@ -116,7 +116,7 @@ impl OpenSession {
     /// Saves the row, which the caller has brought up to date.
     pub(super) async fn save(&mut self, sessions: &Sessions) -> Result<(), Close> {
         (self.is_changed, self.must_save, self.saved_at) = (false, false, Instant::now());
-        let saved = sessions.save_changes(&mut self.stored, &mut self.journal).await;
+        let saved = sessions.save(&mut self.stored, &mut self.journal).await;
         if self.stored.row.subscriptions.is_empty() {
             self.unjournaled.clear();
         }

@@ -14,9 +14,6 @@ use smallvec::SmallVec;
 
 use super::limits::WINDOW_MAX;
 
-/// Before feature level 3: the most acknowledged messages that a session remembers after an unacknowledged message of a
-/// partition. Further messages may be delivered again.
-const DONE_MAX: usize = 1024;
 /// The window counts as full when the topics of unacknowledged retained messages have more bytes. They are in the session's
 /// document.
 const RETAINED_TOPICS_BYTES_MAX: usize = WINDOW_MAX as usize * TOPIC_BYTES_MAX;
@@ -108,7 +105,7 @@ impl InFlight {
     }
 }
 
-/// The progress that a persistent session tracks from feature level 3.
+/// The progress that a persistent session tracks.
 ///
 /// Its cursors move past unacknowledged messages, because the session lists each of those. So it needn't remember which later
 /// messages are done, however many they are.
@@ -138,8 +135,7 @@ impl Progress {
 pub(super) struct Outbound {
     window: u16,
     packet_bytes_max: Option<u32>,
-    /// Acknowledged messages must be remembered, because this connection or the next may read them from the log again.
-    remembers_acked: bool,
+    /// `None` if no message can be read from the log again, by this connection or the next.
     progress: Option<Box<Progress>>,
     /// The topic aliases that the client knows. It accepts `aliases_max` of them.
     aliases: BTreeMap<Box<str>, u16>,
@@ -167,12 +163,7 @@ pub(super) struct Outbound {
 impl Outbound {
     /// Continues from a stored session.
     pub(super) fn new(window: u16, packet_bytes_max: Option<u32>, row: &SessionRow) -> Outbound {
-        let mut outbound = Outbound {
-            window: window.max(1),
-            packet_bytes_max,
-            remembers_acked: row.expiry_secs > 0 || !row.open.is_empty(),
-            ..Outbound::default()
-        };
+        let mut outbound = Outbound { window: window.max(1), packet_bytes_max, ..Outbound::default() };
         for cursor in &row.cursors {
             for offset in cursor.done.iter().copied().map(Offset) {
                 outbound.note_sent(PartitionId(cursor.partition), offset);
@@ -185,7 +176,7 @@ impl Outbound {
         outbound
     }
 
-    /// Switches to the form of feature level 3. `retained_topics` are those that were saved with the session.
+    /// Starts to track the progress of a persistent or resumed session. `retained_topics` are those that were saved with the session.
     pub(super) fn track_progress(&mut self, row: &SessionRow, mut retained_topics: BTreeMap<u32, String>) {
         let sent_up_to =
             row.cursors.iter().map(|cursor| (PartitionId(cursor.partition), Offset(cursor.next)));
@@ -338,7 +329,7 @@ impl Outbound {
         output: &mut Vec<u8>,
     ) -> bool {
         let topic = message.topic();
-        // Earlier releases have stored such topics, which no packet may contain.
+        // The log of an upgraded hub can have such topics, which no packet may contain.
         if topic.contains('\0') {
             metrics::counter!("fleetline_mqtt_undeliverable_total").increment(1);
             return false;
@@ -477,41 +468,30 @@ impl Outbound {
             if origin == Origin::Retained {
                 progress.forget_retained(id.get().into());
             } else if offset >= progress.sent_up_to(partition) {
-                // The cursor of a session from an earlier release lies before this message.
+                // The cursor lies before a withheld message, and before any in-flight message of a session of release 0.2.0.
                 self.remember(partition, offset);
             }
-        } else if origin == Origin::Live
-            && self.remembers_acked
-            && self.remember(partition, offset) > 2 * DONE_MAX
-        {
-            self.forget(partition, offset);
         }
         true
     }
 
-    /// Remembers a finished message, and returns how many are remembered for its partition.
-    fn remember(&mut self, partition: PartitionId, offset: Offset) -> usize {
+    /// Remembers a finished message.
+    fn remember(&mut self, partition: PartitionId, offset: Offset) {
         let done = self.done.entry(partition).or_default();
         if done.back().is_none_or(|last| *last < offset) {
             done.push_back(offset);
         } else if let Err(at) = done.binary_search(&offset) {
             done.insert(at, offset);
         }
-        done.len()
     }
 
     /// Returns the cursor of a partition that is read up to `position`, and forgets the finished messages before it.
     fn forget(&mut self, partition: PartitionId, position: Offset) -> Offset {
-        let (next, done_max) = match &self.progress {
-            Some(progress) => (position.max(progress.sent_up_to(partition)), usize::MAX),
-            None => {
-                let open = self.all().filter(|sent| sent.is_live_in(partition) && !sent.received);
-                (open.map(|sent| sent.offset).fold(position, Offset::min), DONE_MAX)
-            }
-        };
+        let next =
+            self.progress.as_ref().map_or(position, |progress| position.max(progress.sent_up_to(partition)));
         if let Some(done) = self.done.get_mut(&partition) {
             let needless = done.partition_point(|offset| *offset < next);
-            done.drain(..needless.max(done.len().saturating_sub(done_max)));
+            done.drain(..needless);
             if done.is_empty() {
                 self.done.remove(&partition);
             }
@@ -540,6 +520,7 @@ impl Outbound {
 mod tests {
     use fleetline_batch::BatchReader;
     use fleetline_topics::message::Outgoing;
+    use fleetline_topics_service::sessions::CursorRow;
 
     use super::*;
 
@@ -555,13 +536,35 @@ mod tests {
         )
     }
 
+    fn resumed(row: &SessionRow) -> Outbound {
+        let mut outbound = Outbound::new(10, None, row);
+        outbound.track_progress(row, BTreeMap::new());
+        outbound
+    }
+
+    /// Release 0.2.0 stored the cursor at the first unacknowledged message, and listed the later messages as done.
+    #[test]
+    fn a_cursor_at_an_unacknowledged_message_repeats_no_finished_message() {
+        let open =
+            InFlightRow { id: 3, partition: P.0, offset: 7, may_repeat: true, ..InFlightRow::default() };
+        let cursor = CursorRow { partition: P.0, next: 7, done: vec![8] };
+        let mut outbound =
+            resumed(&SessionRow { cursors: vec![cursor], open: vec![open], ..SessionRow::default() });
+        let row = SubscriptionRow { qos: 1, ..SubscriptionRow::default() };
+        outbound.resend(Version::V311, Some(&message(7)), &[&row], TimestampMs(2), &mut Vec::new());
+        assert_eq!([7, 8, 9].map(|offset| outbound.is_done(P, Offset(offset))), [true, true, false]);
+        assert!(outbound.done(PacketId::new(3).unwrap()));
+        assert_eq!(outbound.cursor(P, Offset(7)), (Offset(7), vec![7, 8]));
+        assert_eq!(outbound.cursor(P, Offset(9)), (Offset(9), Vec::new()));
+    }
+
     /// The session's next connection sends exactly the unfinished messages, with their packet IDs.
     #[test]
     fn a_resumed_session_resends_its_in_flight_messages() {
         let row = |qos| SubscriptionRow { filter: "a".to_owned(), qos, ..SubscriptionRow::default() };
         let qos2_row = row(2);
         let mut output = Vec::new();
-        let mut first = Outbound::new(10, None, &SessionRow { expiry_secs: 1, ..SessionRow::default() });
+        let mut first = resumed(&SessionRow::default());
         for offset in 5..9 {
             let sent =
                 first.send(Version::V311, P, &message(offset), &[&qos2_row], Origin::Live, None, &mut output);
@@ -574,13 +577,13 @@ mod tests {
         );
         assert!(first.received(id(4)) && first.done(id(4)) && !first.done(id(4)));
         let (next, done) = first.cursor(P, Offset(9));
-        assert_eq!((next, done.as_slice()), (Offset(7), &[8][..]));
-        let cursor = fleetline_topics_service::sessions::CursorRow { partition: P.0, next: next.0, done };
+        assert_eq!((next, done.as_slice()), (Offset(9), &[][..]));
+        let cursor = CursorRow { partition: P.0, next: next.0, done };
         let pending = SessionRow { cursors: vec![cursor], open: first.rows(), ..SessionRow::default() };
 
-        let mut second = Outbound::new(10, None, &pending);
+        let mut second = resumed(&pending);
         assert_eq!(second.to_release(), [id(2)]);
-        assert!(second.is_done(P, Offset(8)) && !second.is_done(P, Offset(7)));
+        assert_eq!(second.to_resend.iter().map(|sent| sent.offset).collect::<Vec<_>>(), [Offset(7)]);
         output.clear();
         second.resend(Version::V311, Some(&message(7)), &[&qos2_row], TimestampMs(2), &mut output);
         assert_eq!(output[0] & 0b1000, 0b1000, "the DUP flag is set");

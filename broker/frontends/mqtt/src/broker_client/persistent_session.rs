@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::mem::take;
 
-use fleetline_topics_service::sessions::{CursorRow, SubscriptionRow};
+use fleetline_topics_service::sessions::{CursorRow, SubscriptionRow, follow_permissions};
 use fleetline_topics_service::{RetainedCursor, TopicsError};
 use fleetline_types::{Offset, PartitionId, mutant, situation};
 
@@ -44,18 +44,9 @@ pub(super) fn update_row(client: &Client, session: &mut OpenSession, delivery: &
     session.stored.row.open = outbound.rows();
     *session.journal.retained_topics() = outbound.retained_topics();
     session.stored.row.withheld = subscriber.withheld.row(&client.rights);
-    let stores_scopes = client.broker.sessions.keeps_forbidden_messages();
-    if stores_scopes && take(&mut subscriber.has_unstored_scopes) {
-        for number in subscriber.subscriptions.numbers() {
-            session.subscription_changed(number);
-        }
-    }
     let row = |number: &u32| {
         let subscription = subscriber.subscriptions.get(number)?;
-        let mut row = SubscriptionRow { since: rows(&subscription.since), ..subscription.row.clone() };
-        if !stores_scopes {
-            row.scopes.clear();
-        }
+        let row = SubscriptionRow { since: rows(&subscription.since), ..subscription.row.clone() };
         if subscription.is_suspended {
             return Some(row);
         }
@@ -74,9 +65,8 @@ pub(super) async fn resume(
     delivery: &mut Delivery,
 ) -> Result<(), TopicsError> {
     let Delivery { subscriber, outbound, .. } = delivery;
-    let is_changed =
-        client.broker.sessions.follow_permissions(&client.id, &mut session.stored.row, &client.rights);
-    if session.journal.is_enabled() && (session.is_persistent() || !session.stored.row.open.is_empty()) {
+    let is_changed = follow_permissions(&client.id, &mut session.stored.row, &client.rights);
+    if session.is_persistent() || !session.stored.row.open.is_empty() {
         outbound.track_progress(&session.stored.row, take(session.journal.retained_topics()));
     }
     if let Some(row) = &session.stored.row.withheld {

@@ -183,7 +183,7 @@ impl Publisher {
         birth: &Publish<'_>,
         now: TimestampMs,
     ) -> Result<Option<Blocker>, Close> {
-        if check_length(topic, || client.topics.feature_level()).is_err() {
+        if check_length(topic).is_err() {
             metrics::counter!("fleetline_topics_not_retained_total").increment(1);
             return Ok(None);
         }

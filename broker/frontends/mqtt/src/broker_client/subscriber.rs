@@ -21,8 +21,6 @@ use super::withheld::Withheld;
 use crate::close_reason::Close;
 use crate::refusal_log::Event;
 
-/// Bytes of the subscriptions of a persistent session below feature level 3, where they have to fit into its one document.
-const PERSISTENT_BYTES_MAX: usize = 40 << 10;
 /// A client whose subscriptions have this many bytes gets no more filters above [`TOPIC_BYTES_MAX`].
 const LONG_FILTERS_BYTES_MAX: usize = 8 << 20;
 /// Bytes of a subscription beside its filter, and of each partition that it reaches.
@@ -42,14 +40,11 @@ pub(super) struct Subscriber {
     pub(super) retained: RetainedBacklog,
     pub(super) shared: Memberships,
     pub(super) withheld: Withheld,
-    /// The connection began below feature level 4, where the scopes of subscriptions aren't stored.
-    pub(super) has_unstored_scopes: bool,
 }
 
 impl Subscriber {
     pub(super) fn new(broker: Arc<Broker>, session: &Session) -> Subscriber {
         Subscriber {
-            has_unstored_scopes: !broker.sessions.keeps_forbidden_messages(),
             subscriptions: Subscriptions::default(),
             mailbox: Arc::new(Mailbox::of(session.client.clone())),
             retained: RetainedBacklog::default(),
@@ -71,21 +66,15 @@ impl Subscriber {
     fn refusal(
         &self,
         client: &Client,
-        session: &OpenSession,
         filter: &str,
         qos: u8,
         is_new: bool,
         subscriptions_max: u32,
     ) -> Option<u8> {
         let is_full = self.subscriptions.len() >= subscriptions_max as usize
-            || filter.len() > TOPIC_BYTES_MAX && self.subscriptions.bytes() >= LONG_FILTERS_BYTES_MAX
-            || session.is_persistent()
-                && !session.journal.is_enabled()
-                && self.subscriptions.bytes() >= PERSISTENT_BYTES_MAX;
+            || filter.len() > TOPIC_BYTES_MAX && self.subscriptions.bytes() >= LONG_FILTERS_BYTES_MAX;
         match () {
-            () if check_length(filter, || client.topics.feature_level()).is_err()
-                || is_malformed_share(filter) =>
-            {
+            () if check_length(filter).is_err() || is_malformed_share(filter) => {
                 Some(reason::TOPIC_FILTER_INVALID)
             }
             () if !client.rights.may_use_filter_with(filter, qos) => Some(reason::NOT_AUTHORIZED),
@@ -111,7 +100,6 @@ impl Subscriber {
         }
 
         let subscriptions_max = client.context.gateway.hub.settings().get(&MQTT).max_subscriptions;
-        session.journal.follow_level(&client.broker.sessions);
         let mut codes = Vec::new();
         let mut accepted = Vec::new();
         let mut new = BTreeSet::new();
@@ -124,7 +112,7 @@ impl Subscriber {
             let too_many =
                 (is_new_share && !self.shared.has_room(new_shares)).then_some(reason::QUOTA_EXCEEDED);
             if let Some(code) = self
-                .refusal(client, session, filter, options.qos.bits(), existing.is_none(), subscriptions_max)
+                .refusal(client, filter, options.qos.bits(), existing.is_none(), subscriptions_max)
                 .or(too_many)
             {
                 metrics::counter!("fleetline_topics_refused_total", "what" => "subscribe").increment(1);

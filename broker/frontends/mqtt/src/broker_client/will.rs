@@ -16,8 +16,7 @@ use fleetline_types::TimestampMs;
 use tokio::time::sleep;
 
 use super::client::Client;
-use super::connect_refusals::{Refusal, UNAVAILABLE, WILL_FORBIDDEN, WILL_PROPERTIES, WILL_SIZE, WILL_TOPIC};
-use super::limits::SMALL_WILL_BYTES;
+use super::connect_refusals::{Refusal, UNAVAILABLE, WILL_FORBIDDEN, WILL_PROPERTIES, WILL_TOPIC};
 
 /// The longest will delay for which this node starts a timer.
 const WILL_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -58,9 +57,6 @@ pub(super) fn accept(
             let numbers = NumericProperties::of(&publish, None);
             let batch = IncomingMessage::new(will.topic, &publish, client, &numbers).outgoing().batch(now);
             let batch = batch.map_err(|_| WILL_PROPERTIES)?;
-            if batch.len() > SMALL_WILL_BYTES && !topics.has_large_messages() {
-                return Err(WILL_SIZE);
-            }
             let partition = broker.partition_of(will.topic).0;
             let delay_secs = will.delay.min(rights.will_delay_max_secs().ok_or(UNAVAILABLE)?);
             Some(WillRow { partition, delay_secs, batch, ..WillRow::default() })

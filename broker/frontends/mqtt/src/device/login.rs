@@ -247,7 +247,7 @@ fn accepted<'a>(context: &MqttContext, opened: &Opened) -> ConnAck<'a> {
     connack.session_present = opened.session.present;
     if opened.version == Version::V5 {
         let session = &opened.session.session;
-        // Below feature level 2, a persistent session never expires, whatever the device asked for.
+        // A persistent session that never expires is stored with the interval 0.
         connack.session_expiry = Some(match (session.clean, session.expiry_secs) {
             (true, _) => 0,
             (false, 0) => u32::MAX,

@@ -3,7 +3,7 @@
 //! A *standard* filter is spelled as the SDKs spell it ([`parse_filter`]). Any *other* filter is granted for the device's own
 //! topics that it matches ([`overlapping`]).
 //!
-//! Callers of methods, and nodes of release 0.2.0, read only standard filters from the rows. So the rows hold:
+//! Callers of methods read only standard filters from the rows. So the rows hold:
 //! - each other filter, as the client sent it;
 //! - the standard filter of each subscription that some filter overlaps, with the highest QoS among those filters;
 //! - [`EXPLICIT`] and a standard filter, if the client holds that filter itself although another filter overlaps it too.
@@ -164,7 +164,7 @@ mod tests {
         held
     }
 
-    /// Every combination survives a reconnect, and release 0.2.0 finds a standard filter for all that it overlaps.
+    /// Every combination survives a reconnect, and a caller of a method finds a standard filter for all that it overlaps.
     #[test]
     fn rows_keep_the_filters() {
         let filters = [

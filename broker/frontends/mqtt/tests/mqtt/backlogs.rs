@@ -9,7 +9,7 @@ use fleetline_mqtt::{Connect, QoS, Version, encode};
 use fleetline_topics::message::Outgoing;
 use fleetline_topics_service::Topics;
 use fleetline_topics_service::clients::ClientRow;
-use fleetline_types::{FEATURE_LEVEL, Offset, PartitionId, TimestampMs, partition_of_key};
+use fleetline_types::{Offset, PartitionId, TimestampMs, partition_of_key};
 
 use crate::integration::broker_clients::world_with_topics;
 use crate::integration::client::{Client, id, settle};
@@ -26,7 +26,6 @@ struct Hub {
 impl Hub {
     async fn new() -> Hub {
         let (world, topics) = world_with_topics().await;
-        world.hub.raise_level(FEATURE_LEVEL);
         Hub { world, topics }
     }
 

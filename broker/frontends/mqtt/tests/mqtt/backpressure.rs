@@ -8,6 +8,7 @@ use fleetline_hub::devices::ingest::IngestOptions;
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_mqtt::{QoS, Version, encode};
 use fleetline_mqtt_front::MqttLimits;
+use fleetline_settings::definitions::limits::LIMITS;
 use tokio::time::{Instant, sleep};
 
 use crate::integration::client::{events, publish, settle};
@@ -212,7 +213,7 @@ async fn pending_subscribes_are_limited() {
 #[tokio::test(start_paused = true)]
 async fn a_device_above_its_message_rate_is_throttled() {
     let world = World::new().await;
-    world.hub.set(|settings| settings.limits.device.messages = 10);
+    world.hub.put(LIMITS.name, r#"{"device":{"messages":10}}"#);
     // A node without rate limits checks the settings for new limits only periodically.
     sleep(Duration::from_secs(10)).await;
     let mut a = world.connect("a").await;
@@ -240,7 +241,7 @@ async fn a_device_above_its_message_rate_is_throttled() {
 #[tokio::test(start_paused = true)]
 async fn reconnects_above_the_operation_rate_are_throttled() {
     let world = World::new().await;
-    world.hub.set(|settings| settings.limits.device.operations = 1);
+    world.hub.put(LIMITS.name, r#"{"device":{"operations":1}}"#);
     // A node without rate limits checks the settings for new limits only periodically.
     sleep(Duration::from_secs(10)).await;
     let started = Instant::now();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use fleetline_hub::memory::Fate;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
+use fleetline_topics::message::LONG_TOPIC_BYTES_MAX;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
 use fleetline_topics_service::clients::ClientRow;
 use fleetline_topics_service::{Topics, TopicsOptions};
@@ -228,7 +229,7 @@ async fn a_refused_duplicate_frees_its_packet_id() {
     let mut connect = Connect::new(Version::V5, "pump");
     (connect.username, connect.password) = (Some("plant"), Some(&b"secret"[..]));
     (connect.clean_start, connect.properties.session_expiry) = (false, 3600);
-    let refused = "x".repeat(2000);
+    let refused = "x".repeat(LONG_TOPIC_BYTES_MAX + 1);
     for (topic, payload, dup) in
         [("site/1/a", "old", false), (&refused, "old", true), ("site/1/a", "new", false)]
     {

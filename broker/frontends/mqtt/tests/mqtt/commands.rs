@@ -163,7 +163,6 @@ async fn packets_too_large_for_the_client() {
 async fn a_poison_command_does_not_discard_the_next_command() {
     for stays_open in [false, true] {
         let world = World::new().await;
-        world.hub.raise_level(4);
         let mut client = world.connect("a").await;
         client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
         world.command("a", b"poison");
@@ -220,7 +219,6 @@ async fn an_acknowledgement_for_an_earlier_connection_completes_no_other_command
 #[tokio::test(start_paused = true)]
 async fn normal_disconnects_do_not_count_as_deliveries() {
     let world = World::new().await;
-    world.hub.raise_level(4);
     let mut client = world.connect("a").await;
     client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;
     world.command("a", b"waits");
@@ -242,7 +240,6 @@ async fn a_session_that_the_hub_ends_is_no_takeover() {
     const OTHER_KEY: &str = "CBECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     for (removes_key, expected) in [(true, "disconnect 0x87"), (false, "disconnect 0x89")] {
         let world = World::new().await;
-        world.hub.raise_level(4);
         let key = DeviceKey::device("a");
         let mut client = world.connected("a", Version::V5, |_| {}).await;
         client.subscribe(1, &[(COMMANDS, QoS::AtLeastOnce)]).await;

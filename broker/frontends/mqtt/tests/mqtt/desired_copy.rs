@@ -57,7 +57,6 @@ async fn receive(client: &mut Client, copy: &mut Value) {
 /// Connects a device that knows `first`. Its node is notified of each burst only after the burst.
 async fn run(first: &Value, bursts: &[Vec<Step>]) {
     let world = World::new().await;
-    world.hub.raise_level(4);
     world.desire("a", &first.to_string());
     let mut copy = desired(&world);
     let mut client = world.connect("a").await;

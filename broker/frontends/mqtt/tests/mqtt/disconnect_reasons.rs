@@ -5,18 +5,9 @@ use fleetline_hub::devices::activity::Activity;
 use fleetline_hub::devices::connections::Link;
 use fleetline_hub::devices::trouble::TroubleQuery;
 use fleetline_mqtt::{Connect, Version, Will};
-use fleetline_types::Feature;
 
 use crate::integration::client::{Client, events, settle};
 use crate::integration::world::World;
-
-const LEVEL: u32 = Feature::DeviceActivity.level();
-
-async fn world_at(level: u32) -> World {
-    let world = World::new().await;
-    world.hub.raise_level(level);
-    world
-}
 
 /// Logs the device `a` in with a will and a token that lasts so many seconds. Returns the response too.
 async fn log_in(world: &World, version: Version, token_secs: i64, keep_alive: u16) -> (Client, String) {
@@ -63,7 +54,7 @@ async fn each_end_stores_its_reason_and_only_a_clean_disconnect_cancels_the_will
     let all = "clientDisconnect connectionLost keepAliveTimeout tokenExpired protocolError revoked nodeStopped nodeLost";
     for version in [Version::V311, Version::V5] {
         for reason in all.split(' ') {
-            let mut world = world_at(LEVEL).await;
+            let mut world = World::new().await;
             end_for(&mut world, version, reason).await;
             let activity = Activity::read(&*world.node, &DeviceKey::device("a")).await.unwrap().unwrap();
             assert_eq!(activity.reason.map(DisconnectReason::name), Some(reason));
@@ -76,7 +67,7 @@ async fn each_end_stores_its_reason_and_only_a_clean_disconnect_cancels_the_will
 
 #[tokio::test(start_paused = true)]
 async fn a_fenced_connection_reports_no_second_reason() {
-    let world = world_at(LEVEL).await;
+    let world = World::new().await;
     let mut first = world.connect("a").await;
     let mut second = world.connect("a").await;
     first.until_end().await;
@@ -88,21 +79,8 @@ async fn a_fenced_connection_reports_no_second_reason() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_of_level_3_gets_its_reason_after_the_upgrade() {
-    let mut world = world_at(LEVEL - 1).await;
-    end_for(&mut world, Version::V311, "keepAliveTimeout").await;
-    let activity = Activity::of(&world.view("a"));
-    assert_eq!((activity.reason, activity.address), (Some(DisconnectReason::Unknown), None));
-    let client = world.connect("a").await;
-    world.hub.raise_level(LEVEL);
-    drop(client);
-    settle().await;
-    assert_eq!(reasons(&world), ["connectionLost"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn refusals_of_the_node_and_of_the_leader_are_counted() {
-    let world = world_at(LEVEL).await;
+    let world = World::new().await;
     world.disable("a");
     let query = TroubleQuery { device: Some("a".to_owned()), limit: 1, ..TroubleQuery::default() };
     for (count, token_secs, cause) in [(1, -100, "expired"), (2, 100, "disabled")] {

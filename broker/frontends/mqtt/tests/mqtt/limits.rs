@@ -1,6 +1,5 @@
 //! The limits of MQTT clients, MQTT 3.1, and what an operator learns about refusals.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::devices::hub::{DeviceHub, LeaseState};
@@ -8,9 +7,9 @@ use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Connect, Packet, Publish, QoS, Version, Will, encode};
 use fleetline_settings::definitions::mqtt::MQTT;
-use fleetline_topics::message::Outgoing;
+use fleetline_topics::message::{LONG_TOPIC_BYTES_MAX, Outgoing};
 use fleetline_topics_service::{Topics, TopicsOptions};
-use fleetline_types::{Feature, PartitionId, TimestampMs};
+use fleetline_types::{PartitionId, TimestampMs};
 use tokio::time::{Instant, sleep};
 
 use crate::integration::broker_clients::world_with_topics;
@@ -19,13 +18,6 @@ use crate::integration::world::World;
 
 const ACCEPTED: &str = "connack 0x00 present=false";
 const ONE: QoS = QoS::AtLeastOnce;
-
-/// A hub at feature level 3 whose login `plant` may publish anything and subscribe to `site/1/#`.
-async fn world() -> (World, Arc<Topics>) {
-    let (world, topics) = world_with_topics().await;
-    world.hub.release.lock().level = 3;
-    (world, topics)
-}
 
 fn connect_packet(version: Version, client_id: &str) -> Connect<'_> {
     Connect { username: Some("plant"), password: Some(b"secret"), ..Connect::new(version, client_id) }
@@ -69,7 +61,7 @@ async fn assert_refusal(topics: &Topics, parts: &[&str]) {
 
 #[tokio::test(start_paused = true)]
 async fn many_filters_in_one_packet() {
-    let (world, _) = world().await;
+    let (world, _) = world_with_topics().await;
     let mut client = connect_accepted(&world, &connect_packet(Version::V5, "home")).await;
     let names: Vec<String> = (0..500).map(|number| format!("site/1/{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -80,7 +72,7 @@ async fn many_filters_in_one_packet() {
 
 #[tokio::test(start_paused = true)]
 async fn large_messages_take_every_path() {
-    let (world, _) = world().await;
+    let (world, _) = world_with_topics().await;
     let payload = vec![b'x'; (2 << 20) - 100];
     for (number, qos) in [QoS::AtMostOnce, ONE, QoS::ExactlyOnce].into_iter().enumerate() {
         let topic = format!("site/1/{number}");
@@ -106,11 +98,10 @@ async fn large_messages_take_every_path() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_packet_limit_follows_the_setting_and_the_feature_level() {
-    for (level, setting, limit) in [(2, 2 << 20, 1_000_000), (3, 3 << 20, 3 << 20), (3, 20_000, 20_000)] {
+async fn the_packet_limit_follows_the_setting() {
+    for limit in [3 << 20, 20_000] {
         let (world, topics) = world_with_topics().await;
-        world.hub.release.lock().level = level;
-        world.hub.put(MQTT.name, format!(r#"{{"maxPacketBytes": {setting}}}"#));
+        world.hub.put(MQTT.name, format!(r#"{{"maxPacketBytes": {limit}}}"#));
         let mut client = connect_accepted(&world, &connect_packet(Version::V5, "camera")).await;
         let of_size = |bytes: usize| publish(Version::V5, "picture", &vec![0; bytes], 1);
         let fitting = limit - (of_size(limit).len() - limit);
@@ -124,13 +115,10 @@ async fn the_packet_limit_follows_the_setting_and_the_feature_level() {
 
 #[tokio::test(start_paused = true)]
 async fn the_largest_will() {
-    let (world, topics) = world_with_topics().await;
+    let (world, _) = world_with_topics().await;
     let payload = vec![b'x'; 65_535];
     let will = Some(Will { topic: "site/1/a", payload: &payload, qos: ONE, ..Will::default() });
     let connect = Connect { will, ..connect_packet(Version::V5, "pump") };
-    assert_eq!(answer(&world, &connect).await.1, "connack 0x95 present=false");
-    assert_refusal(&topics, &["will refused", "site/1/a", "feature level 3"]).await;
-    world.hub.release.lock().level = 3;
     let mut reader = subscriber(&world, "reader", "site/1/a").await;
     drop(connect_accepted(&world, &connect).await);
     assert_eq!(payload_len(&mut reader).await, payload.len());
@@ -138,7 +126,7 @@ async fn the_largest_will() {
 
 #[tokio::test(start_paused = true)]
 async fn a_connect_that_is_too_large_is_answered() {
-    let (world, _) = world().await;
+    let (world, _) = world_with_topics().await;
     for (version, code) in [(Version::V5, "0x95"), (Version::V311, "0x03")] {
         let mut client = world.open();
         client.version = version;
@@ -153,19 +141,20 @@ async fn a_connect_that_is_too_large_is_answered() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unstorable_message_gets_its_reason_code() {
-    let (world, topics) = world().await;
+    let (world, topics) = world_with_topics().await;
     let mut reader = subscriber(&world, "reader", "site/1/a").await;
     let properties = [("name", "value"); 256];
-    let long = "t".repeat(20_000);
+    let long = "t".repeat(LONG_TOPIC_BYTES_MAX + 1);
     let with = |count: usize| {
         let mut message =
             Publish { topic: "site/1/a", payload: b"x", qos: QoS::ExactlyOnce, ..Publish::default() };
         message.properties.user_properties = properties[..count].into();
         message
     };
-    for (message, code, reason) in
-        [(with(256), 0x97, "255 user"), (Publish { topic: &long, ..with(0) }, 0x90, "448 bytes")]
-    {
+    for (message, code, reason) in [
+        (with(256), 0x97, "255 user"),
+        (Publish { topic: &long, ..with(0) }, 0x90, &*format!("{LONG_TOPIC_BYTES_MAX} bytes")),
+    ] {
         let mut writer = connect_accepted(&world, &connect_packet(Version::V5, "writer")).await;
         send(&mut writer, message).await;
         assert!(writer.next().await.contains(&format!("reason: {code}")));
@@ -181,8 +170,7 @@ async fn an_unstorable_message_gets_its_reason_code() {
 
 #[tokio::test(start_paused = true)]
 async fn long_topics_work_in_messages_filters_and_wills() {
-    let (world, _) = world().await;
-    world.hub.raise_level(Feature::LongMqttTopics.level());
+    let (world, _) = world_with_topics().await;
     let topic = format!("site/1/{}t", "a/".repeat(2048));
     let line = |payload: &str| format!("publish 1 {topic} {payload}");
     let mut member = subscriber(&world, "member", &format!("$share/all/{topic}/#")).await;
@@ -211,7 +199,7 @@ async fn long_topics_work_in_messages_filters_and_wills() {
 
 #[tokio::test(start_paused = true)]
 async fn a_topic_with_a_control_character_is_refused_but_a_stored_message_is_delivered() {
-    let (world, topics) = world().await;
+    let (world, topics) = world_with_topics().await;
     let mut reader = subscriber(&world, "reader", "site/1/#").await;
     let odd = "site/1/a\r";
     let mut writer = connect_accepted(&world, &connect_packet(Version::V5, "writer")).await;
@@ -223,7 +211,7 @@ async fn a_topic_with_a_control_character_is_refused_but_a_stored_message_is_del
     let message = Outgoing { topic: odd, qos: 1, payload: b"x", ..Outgoing::default() };
     assert!(topics.publish("", &message).await.is_err());
 
-    // An earlier release has stored these.
+    // The log of an upgraded hub can have these.
     for topic in ["site/1/\0", odd] {
         let batch = Outgoing { topic, ..message }.batch(TimestampMs(1)).unwrap();
         world.node.append(PartitionId::of_topics(0), batch).await.unwrap();
@@ -234,7 +222,7 @@ async fn a_topic_with_a_control_character_is_refused_but_a_stored_message_is_del
 
 #[tokio::test(start_paused = true)]
 async fn the_setting_allows_control_characters_in_topics_and_properties() {
-    let (world, topics) = world().await;
+    let (world, topics) = world_with_topics().await;
     let mut earlier = subscriber(&world, "earlier", "site/1/#").await;
     world.hub.put(MQTT.name, r#"{"allowControlCharacters": true}"#);
     let mut reader = subscriber(&world, "reader", "site/1/#").await;
@@ -260,7 +248,7 @@ async fn the_setting_allows_control_characters_in_topics_and_properties() {
 
 #[tokio::test(start_paused = true)]
 async fn any_keep_alive_unless_the_setting_limits_it() {
-    let (world, topics) = world().await;
+    let (world, topics) = world_with_topics().await;
     let mut without = connect_accepted(&world, &connect_packet(Version::V311, "without")).await;
     for (longest, keep_alive, seconds) in [(0, 3600, 5400), (60, 3600, 90), (60, 0, 90), (60, 10, 15)] {
         world.hub.put(MQTT.name, format!(r#"{{"maxKeepAliveSeconds": {longest}}}"#));
@@ -276,7 +264,7 @@ async fn any_keep_alive_unless_the_setting_limits_it() {
 
 #[tokio::test(start_paused = true)]
 async fn sessions_of_3_1_1_expire_by_the_setting() {
-    let (world, _) = world().await;
+    let (world, _) = world_with_topics().await;
     world.hub.put(MQTT.name, r#"{"sessionExpirySeconds": 100}"#);
     let connect = Connect { clean_start: false, ..connect_packet(Version::V311, "logger") };
     drop(connect_accepted(&world, &connect).await);
@@ -288,7 +276,7 @@ async fn sessions_of_3_1_1_expire_by_the_setting() {
 
 #[tokio::test(start_paused = true)]
 async fn a_session_never_gets_an_outdated_expiry() {
-    let (world, _) = world().await;
+    let (world, _) = world_with_topics().await;
     world.hub.put(MQTT.name, r#"{"sessionExpirySeconds": 10}"#);
     world.node.fall_behind();
     world.node.set_lease(LeaseState::Expired);
@@ -302,7 +290,6 @@ async fn a_session_never_gets_an_outdated_expiry() {
 #[tokio::test(start_paused = true)]
 async fn a_local_client_keeps_its_session_without_the_lease() {
     let world = World::new().await;
-    world.hub.release.lock().level = 3;
     let topics = Topics::new(world.hub.node(1), world.connections.clone(), TopicsOptions { open: true });
     world.context.serve_topics(topics);
     world.context.open_topics_to("10.0.0.0/8".parse().unwrap());
@@ -318,7 +305,7 @@ async fn a_local_client_keeps_its_session_without_the_lease() {
 
 #[tokio::test(start_paused = true)]
 async fn receive_maximum_and_hidden_reasons() {
-    let (world, topics) = world().await;
+    let (world, topics) = world_with_topics().await;
     world.hub.put(MQTT.name, r#"{"receiveMaximum": 2, "hideReasons": true}"#);
     let mut client = connect_accepted(&world, &connect_packet(Version::V5, "eager")).await;
     assert_eq!(client.subscribe(1, &[("site/2/#", ONE)]).await, "suback 1 [80]");
@@ -333,7 +320,7 @@ async fn receive_maximum_and_hidden_reasons() {
 
 #[tokio::test(start_paused = true)]
 async fn refused_logins_and_publishes_are_remembered() {
-    let (world, topics) = world().await;
+    let (world, topics) = world_with_topics().await;
     assert_eq!(topics.last_refusal("plant").await, None);
     answer(&world, &Connect { password: Some(b"wrong"), ..connect_packet(Version::V311, "line\nbreak") })
         .await;
@@ -348,7 +335,7 @@ async fn refused_logins_and_publishes_are_remembered() {
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_names_the_error_of_the_cluster() {
-    let (world, topics) = world().await;
+    let (world, topics) = world_with_topics().await;
     *world.hub.asks.failing.lock() = Some(HubError::Unavailable("partition 77".into()));
     assert_eq!(answer(&world, &connect_packet(Version::V5, "pump")).await.1, "end");
     *world.hub.asks.failing.lock() = None;
@@ -368,7 +355,7 @@ async fn connect_v31(world: &World, level: u8) -> Client {
 
 #[tokio::test(start_paused = true)]
 async fn mqtt_3_1() {
-    let (world, topics) = world().await;
+    let (world, topics) = world_with_topics().await;
     let mut old = connect_v31(&world, 3).await;
     assert_eq!(old.subscribe(1, &[("site/1/a", ONE), ("site/2/a", ONE)]).await, "suback 1 [01, 01]");
     assert_refusal(&topics, &["subscription refused", "site/2/a"]).await;
@@ -385,12 +372,12 @@ async fn mqtt_3_1() {
     let repeated_pubrel = [0x6a, 2, 0, 9];
     old.send(&repeated_pubrel).await;
     assert!(old.next().await.starts_with("PubComp"));
-    assert_eq!(old.subscribe(2, &[(&"site/1/".repeat(100), ONE)]).await, "end");
+    assert_eq!(old.subscribe(2, &[(&"site/1/".repeat(LONG_TOPIC_BYTES_MAX / 7 + 1), ONE)]).await, "end");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_bridge_of_mqtt_3_1_gets_no_echo() {
-    let (world, _) = world().await;
+    let (world, _) = world_with_topics().await;
     let mut bridge = connect_v31(&world, 0x83).await;
     bridge.subscribe(1, &[("site/1/#", ONE)]).await;
     bridge.publish("site/1/own", b"x", 1).await;
@@ -403,7 +390,7 @@ async fn a_bridge_of_mqtt_3_1_gets_no_echo() {
 /// The client clears a retained message and subscribes at once, while the log is slow.
 #[tokio::test(start_paused = true)]
 async fn a_subscribe_does_not_overtake_a_publish() {
-    let (world, _) = world().await;
+    let (world, _) = world_with_topics().await;
     let mut client = connect_accepted(&world, &connect_packet(Version::V311, "panel")).await;
     let retained =
         Publish { topic: "site/1/a", payload: b"old", qos: ONE, retain: true, ..Publish::default() };
@@ -421,7 +408,7 @@ async fn a_subscribe_does_not_overtake_a_publish() {
 
 #[tokio::test(start_paused = true)]
 async fn a_device_that_breaks_the_protocol_leaves_its_reason() {
-    let (world, _) = world().await;
+    let (world, _) = world_with_topics().await;
     let qos_3 = vec![0x36, 0];
     let foreign_topic = publish(Version::V311, "site/1/a", b"x", 1);
     for (packet, expected) in [(qos_3, "qos of a publish is 3"), (foreign_topic, "IoT Hub topics")] {

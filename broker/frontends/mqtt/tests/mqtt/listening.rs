@@ -1,8 +1,10 @@
 //! The listener together with the front end: real sockets and TLS, so time is real here.
 
+use std::future::pending;
 use std::sync::Arc;
 
-use fleetline_listener::listen::{Listening, accept, bind};
+use fleetline_access::networks::Networks;
+use fleetline_listener::listen::{ConnectionLimits, Listening, accept, bind};
 use fleetline_listener::tls::server_config;
 use fleetline_mqtt::{Connect, Version, encode};
 use fleetline_mqtt_front::serve;
@@ -41,8 +43,11 @@ async fn silent_peers_do_not_block_other_clients() {
     let plain = world.context.clone();
     let secure = world.context.clone();
     let accepting = accept(
+        ConnectionLimits::new(100, 100, Networks::default()),
+        None,
         listening,
         listener,
+        pending(),
         move |socket, peer| serve(plain.clone(), socket, peer),
         move |socket, peer| serve(secure.clone(), socket, peer),
     );

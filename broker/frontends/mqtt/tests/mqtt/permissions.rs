@@ -10,7 +10,6 @@ use fleetline_mqtt_front::serve_movable;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
 use fleetline_topics_service::clients::ClientRow;
 use fleetline_topics_service::{Topics, TopicsOptions};
-use fleetline_types::Feature;
 use serde_json::json;
 
 use crate::integration::client::{Client, id, publish_with, settle};
@@ -23,7 +22,6 @@ const SECRET: &str = "$6$5FzEovlfjYEOHwBq$4EP9icIw2y7SDBVRazO7Eteyvlkp0P8hrME62r
 /// A hub whose clients `owner`, `guest` and `site/7` may do everything.
 async fn world() -> (World, Arc<Topics>) {
     let world = World::new().await;
-    world.hub.release.lock().level = 3;
     world.hub.put(PARTITIONS_SETTING, "1");
     let topics = Topics::new(world.hub.node(1), world.connections.clone(), TopicsOptions::default());
     let publish = vec!["#".to_owned()];
@@ -138,7 +136,6 @@ async fn finish(client: &mut Client) -> String {
 #[tokio::test(start_paused = true)]
 async fn a_forbidden_subscription_is_suspended_with_its_backlog() {
     let (world, _) = world().await;
-    world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
     let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     guest.subscribe(2, &[("news/#", QoS::AtLeastOnce)]).await;
@@ -161,7 +158,6 @@ async fn a_forbidden_subscription_is_suspended_with_its_backlog() {
 #[tokio::test(start_paused = true)]
 async fn the_forbidden_part_of_a_filter_waits_for_its_permission() {
     let (world, _) = world().await;
-    world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
     let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     retain(&mut owner, &["orders/pump/unacknowledged"]).await;
@@ -191,7 +187,6 @@ async fn the_forbidden_part_of_a_filter_waits_for_its_permission() {
 async fn a_message_waits_once_for_a_suspended_and_a_partly_forbidden_filter() {
     for unsubscribes in [false, true] {
         let (world, _) = world().await;
-        world.hub.raise_level(Feature::SuspendedSubscriptions.level());
         let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
         let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
         guest.subscribe(2, &[("orders/pump/#", QoS::AtLeastOnce)]).await;
@@ -216,7 +211,6 @@ async fn a_message_that_only_a_suspended_filter_has_room_for_is_counted() {
     let counts = Counts::default();
     let _guard = metrics::set_default_local_recorder(&counts);
     let (world, _) = world().await;
-    world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     world.hub.put("mqtt", json!({ "maxQueuedMessages": 1 }).to_string());
     let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
     let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
@@ -235,7 +229,6 @@ async fn a_session_from_before_level_4_withholds_what_becomes_forbidden() {
     let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
     drop(connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await);
     settle().await;
-    world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     deny_guests(&world, "orders/pump/#");
     settle().await;
     retain(&mut owner, &["orders/pump/1", "orders/valve/1"]).await;
@@ -260,7 +253,6 @@ async fn return_and_subscribe(world: &World, mut guest: Client, filter: &str) ->
 #[tokio::test(start_paused = true)]
 async fn a_withheld_message_precedes_the_newer_retained_message() {
     let (world, _) = world().await;
-    world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
     let guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     let mut guest = return_after(&world, guest, "orders/pump").await;
@@ -279,7 +271,6 @@ async fn a_withheld_message_precedes_the_newer_retained_message() {
 #[tokio::test(start_paused = true)]
 async fn a_repeated_subscription_gets_its_retained_messages_while_another_resumes() {
     let (world, _) = world().await;
-    world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
     let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
     guest.subscribe(2, &[("news/#", QoS::AtLeastOnce)]).await;
@@ -310,7 +301,6 @@ async fn a_repeated_subscription_gets_a_retained_message_that_was_not_queued() {
 #[tokio::test(start_paused = true)]
 async fn nothing_waits_for_a_topic_that_was_never_permitted() {
     let (world, _) = world().await;
-    world.hub.raise_level(Feature::SuspendedSubscriptions.level());
     deny_guests(&world, "orders/pump/#");
     settle().await;
     let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
@@ -365,7 +355,6 @@ async fn a_denied_topic_takes_no_message_and_no_will() {
 #[tokio::test(start_paused = true)]
 async fn anonymous_clients_follow_their_setting() {
     let world = World::new().await;
-    world.hub.release.lock().level = 3;
     world.context.serve_topics(Topics::new(
         world.hub.node(1),
         world.connections.clone(),
@@ -415,7 +404,6 @@ async fn permissions_of_a_network_do_not_move_to_another() {
     assert_eq!(allowed_moves(&closed, &login("owner", "b")).await, [true; 3]);
 
     let open = World::new().await;
-    open.hub.release.lock().level = 3;
     open.context.serve_topics(Topics::new(
         open.hub.node(1),
         open.connections.clone(),

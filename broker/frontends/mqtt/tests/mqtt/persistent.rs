@@ -53,9 +53,8 @@ async fn complete(client: &mut Client) {
 }
 
 impl Hub {
-    async fn at_level(level: u32) -> Hub {
+    async fn new() -> Hub {
         let (world, topics) = world_with_topics().await;
-        world.hub.release.lock().level = level;
         Hub { world, topics }
     }
 
@@ -114,7 +113,7 @@ impl Hub {
 
 #[tokio::test(start_paused = true)]
 async fn twenty_thousand_subscriptions_are_saved_once() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     let mut home = hub.connect_accepted().await;
     assert_eq!(subscribe(&mut home, &lamps(0..19_999)).await, 19_999);
     drop(home);
@@ -131,12 +130,9 @@ async fn twenty_thousand_subscriptions_are_saved_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_setting_limits_subscriptions_and_so_does_level_2() {
-    let hub = Hub::at_level(2).await;
+async fn the_setting_limits_subscriptions() {
+    let hub = Hub::new().await;
     let mut home = hub.connect_accepted().await;
-    let granted = subscribe(&mut home, &lamps(0..1000)).await;
-    assert!((600..1000).contains(&granted) && hub.documents("mqtt/subscriptions/").is_empty(), "{granted}");
-    hub.world.hub.release.lock().level = 3;
     hub.world.hub.put(MQTT.name, r#"{"maxSubscriptions":1200}"#);
     assert_eq!(subscribe(&mut home, &lamps(0..1500)).await, 1200);
     drop(home);
@@ -147,7 +143,7 @@ async fn the_setting_limits_subscriptions_and_so_does_level_2() {
 /// Each connection replaces a third of the subscriptions, so the journal is rewritten now and then.
 #[tokio::test(start_paused = true)]
 async fn changes_of_subscriptions_survive_and_leave_no_growing_journal() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     let mut home = hub.connect_accepted().await;
     subscribe(&mut home, &lamps(0..90)).await;
     let size = || hub.documents("mqtt/subscriptions/").iter().map(|(_, size)| size).sum::<usize>();
@@ -175,7 +171,7 @@ async fn changes_of_subscriptions_survive_and_leave_no_growing_journal() {
 
 #[tokio::test(start_paused = true)]
 async fn retained_messages_of_many_filters_are_looked_up_together() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     let mut retained: Vec<String> = lamps(0..500).into_iter().step_by(2).collect();
     for topic in &retained {
         hub.publish(topic, 0, true).await;
@@ -195,7 +191,7 @@ async fn retained_messages_of_many_filters_are_looked_up_together() {
 
 #[tokio::test(start_paused = true)]
 async fn completed_messages_after_an_unacknowledged_message_are_not_resent() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     let mut home = hub.connect_accepted().await;
     subscribe(&mut home, &["site/1/#".to_owned()]).await;
     hub.publish("site/1/job", 1, false).await;
@@ -213,29 +209,9 @@ async fn completed_messages_after_an_unacknowledged_message_are_not_resent() {
     }
 }
 
-/// The session's cursor of level 2 lies at the held message, and lists the later ones as done.
-#[tokio::test(start_paused = true)]
-async fn a_cursor_of_level_2_continues_at_level_3() {
-    let hub = Hub::at_level(2).await;
-    let mut home = hub.connect_accepted().await;
-    subscribe(&mut home, &["site/1/#".to_owned()]).await;
-    hub.publish("site/1/job", 1, false).await;
-    home.next().await;
-    hub.publish("site/1/meter", 2, false).await;
-    complete(&mut home).await;
-    hub.world.hub.release.lock().level = 3;
-    for _ in 0..2 {
-        drop(home);
-        settle().await;
-        home = hub.connect_accepted().await;
-        assert_eq!(home.next().await, "publish 1 site/1/job x again");
-        assert_eq!(home.now().await, None);
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_retained_message_that_is_older_than_the_log_is_resent() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     hub.publish("site/1/mode", 1, true).await;
     hub.publish("other", 1, false).await;
     hub.world.hub.trim(hub.world.hub.node(1).partitions(), 1);
@@ -252,7 +228,7 @@ async fn a_retained_message_that_is_older_than_the_log_is_resent() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unfinished_publish_of_qos_2_is_remembered_as_long_as_its_session() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     tokio::spawn(hub.topics.clone().run());
     let publish = fleetline_mqtt::Publish {
         topic: "meter",
@@ -281,7 +257,7 @@ async fn an_unfinished_publish_of_qos_2_is_remembered_as_long_as_its_session() {
 
 #[tokio::test(start_paused = true)]
 async fn an_operator_disconnects_a_client_and_deletes_its_session() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     let sessions = &hub.topics.opened().unwrap().sessions;
     let (mut home, _) = hub.connect_with_will().await;
     assert!(sessions.disconnect("home").await.unwrap());
@@ -295,7 +271,7 @@ async fn an_operator_disconnects_a_client_and_deletes_its_session() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_loses_its_permissions_leaves_no_will() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     let clients = &hub.topics.opened().unwrap().clients;
     let (mut home, _) = hub.connect_with_will().await;
     let mut login = clients.find("plant").await.unwrap().unwrap();
@@ -309,8 +285,8 @@ async fn a_client_that_loses_its_permissions_leaves_no_will() {
 
 #[tokio::test(start_paused = true)]
 async fn a_will_waits_while_its_changed_login_cannot_be_read() {
-    for (level, has_new_password, published) in [(4, false, 1), (4, true, 0), (3, false, 1), (3, true, 0)] {
-        let hub = Hub::at_level(level).await;
+    for (has_new_password, published) in [(false, 1), (true, 0)] {
+        let hub = Hub::new().await;
         let clients = &hub.topics.opened().unwrap().clients;
         let (mut home, _) = hub.connect_with_will().await;
         let mut login = clients.find("plant").await.unwrap().unwrap();
@@ -333,7 +309,7 @@ async fn a_will_waits_while_its_changed_login_cannot_be_read() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_will_stays_cancelled_after_a_long_outage() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     let (mut home, _) = hub.connect_with_will().await;
     settle().await;
     *hub.world.hub.asks.failing.lock() = Some(HubError::Unavailable("the partition".to_owned()));
@@ -345,12 +321,12 @@ async fn a_cancelled_will_stays_cancelled_after_a_long_outage() {
     assert_eq!(hub.stored(), 0);
 }
 
-/// Level 3 stores no credentials with a will, so only the connection knows of the revocation.
+/// The old password returns before the session ends, so only the connection knows of the revocation.
 #[tokio::test(start_paused = true)]
 async fn a_withdrawn_will_is_not_published_before_the_save() {
     for is_revoked in [false, true] {
         for end in ["takeover", "disconnect", "delete"] {
-            let hub = Hub::at_level(3).await;
+            let hub = Hub::new().await;
             let broker = hub.topics.opened().unwrap();
             let (mut home, _) = hub.connect_with_will().await;
             settle().await;
@@ -380,7 +356,7 @@ async fn a_withdrawn_will_is_not_published_before_the_save() {
 
 #[tokio::test(start_paused = true)]
 async fn a_will_outlasts_changes_that_keep_its_credential_and_its_topic() {
-    let hub = Hub::at_level(3).await;
+    let hub = Hub::new().await;
     let clients = &hub.topics.opened().unwrap().clients;
     let mut login = clients.find("plant").await.unwrap().unwrap();
     let change = async |login: &ClientRow| {

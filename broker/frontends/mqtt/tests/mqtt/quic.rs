@@ -8,11 +8,11 @@ use std::time::Duration;
 use fleetline_access::ip_filter::IpRule;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::{Account, Purpose};
-use fleetline_listener::listen::{ConnectionLimits, Listening, MQTT_QUIC, accept_quic_until};
-use fleetline_listener::quic::limits::QuicLimits;
-use fleetline_listener::quic::{EndpointOptions, open_endpoint};
+use fleetline_listener::listen::{ConnectionLimits, Listening, MQTT_QUIC, accept_quic};
 use fleetline_mqtt::{Connect, Limits, Packet, QoS, SubscribeOptions, Version, Will, decode, encode};
 use fleetline_mqtt_front::{QuicSettings, serve_quic};
+use fleetline_native_frontend::limits::QuicLimits;
+use fleetline_native_frontend::{EndpointOptions, open_endpoint};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use tokio::io::AsyncWriteExt;
@@ -60,7 +60,7 @@ impl Quic {
         let address = endpoint.local_addr().unwrap();
         let context = world.context.clone();
         let mut listener = JoinSet::new();
-        listener.spawn(accept_quic_until(
+        listener.spawn(accept_quic(
             ConnectionLimits::new(100, 100, proxies.parse().unwrap()),
             Listening { hub: world.node.clone(), tls: None, name: MQTT_QUIC, handshakes_max: 16 },
             endpoint,

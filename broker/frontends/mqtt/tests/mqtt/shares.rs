@@ -17,7 +17,6 @@ const SHARE: &str = "$share/workers/jobs/#";
 
 async fn world(mode: &str) -> World {
     let world = World::new().await;
-    world.hub.release.lock().level = 3;
     world.hub.put(PARTITIONS_SETTING, "1");
     world.hub.put(MQTT.name, format!(r#"{{"sharedSubscriptions":"{mode}"}}"#));
     let topics = Topics::new(world.hub.node(1), world.connections.clone(), TopicsOptions::default());

@@ -63,7 +63,7 @@ pub(crate) async fn run_forecasts(backlogs: &Backlogs, issues: &BacklogIssues) {
 pub(super) async fn ends_of_logs(backlogs: &Backlogs) -> BTreeMap<PartitionId, u64> {
     let mut ends = BTreeMap::new();
     for partition in backlogs.documents.all_partitions() {
-        if !backlogs.are_enabled() || leading_term(&*backlogs.devices, partition).is_none() {
+        if leading_term(&*backlogs.devices, partition).is_none() {
             continue;
         }
         if partition.is_of_devices() && !may_wait(&*backlogs.devices, partition, Offset(u64::MAX)).await {

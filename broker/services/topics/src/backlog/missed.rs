@@ -3,7 +3,8 @@
 //! That happens on a nearly full disk, and to device telemetry whose copying has failed for too long. The records are gone, so it
 //! is unknown whether one of them matched a filter.
 //!
-//! The search also watches the device partitions of subscriptions that couldn't do that themselves, or that precede feature level 4.
+//! The search also watches the device partitions of subscriptions that couldn't do that themselves, or that were stored below
+//! feature level 4.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,7 @@ impl Gaps<'_> {
                 telemetry::watch(self.backlogs, partition).await;
                 start
             }
-            // The trims of topics before feature level 4 cause no health issue.
+            // Trims before the first check, which only an upgraded hub has, cause no health issue.
             None => {
                 self.begin_checks(partition, start).await?;
                 0

@@ -1,4 +1,4 @@
-//! The documents of backlogs, and their conversion after a restore. They exist from feature level 4.
+//! The documents of backlogs, and their conversion after a restore.
 
 use std::sync::Arc;
 

@@ -56,9 +56,6 @@ pub(crate) async fn keep(
     backlogs: &Backlogs,
     due: &[(PartitionId, Range<Offset>)],
 ) -> Vec<Result<(), HubError>> {
-    if !backlogs.are_enabled() {
-        return vec![Ok(()); due.len()];
-    }
     let mut round = Round { backlogs, passes: Vec::new(), memory: backlogs.memory.charge(0) };
     for (partition, range) in due {
         let mut pass = Pass::new(backlogs, *partition, range);

@@ -12,7 +12,7 @@ use fleetline_topics::Message;
 use fleetline_topics::backlog::BacklogUsage;
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::of_document;
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 
 use super::rows::{CHECKED, COPIES, Owner, PART_BYTES, QUEUES, Queue, USAGE, copy_key, offset_of_copy};
 use crate::delivery::tails::Tails;
@@ -49,11 +49,6 @@ impl Backlogs {
         let devices = cluster.devices();
         let memory = devices.memory_pool().account(Purpose::Backlogs).share(MEMORY_MAX);
         Backlogs { hub: cluster.hub(), devices, documents, sessions, tails, memory }
-    }
-
-    /// Whether all nodes read backlogs. Readers don't check this: their node may learn of the level after the writer's node.
-    pub(crate) fn are_enabled(&self) -> bool {
-        self.devices.supports(Feature::MqttBacklogs)
     }
 
     /// The owner's next messages among the offsets that the log no longer has, and whether it may have lost messages there.

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::stream::{HubError, ReadFrom};
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -46,7 +46,7 @@ const RENEWAL_MS: u64 = 60_000;
 pub(crate) async fn watch_filters(backlogs: &Backlogs, filters: &[&str]) {
     let mut partitions = BTreeSet::new();
     for filter in filters {
-        if filter.starts_with(DEVICES) && backlogs.are_enabled() {
+        if filter.starts_with(DEVICES) {
             partitions.extend(backlogs.tails.reached(filter));
         }
     }
@@ -76,9 +76,6 @@ async fn record_subscription(backlogs: &Backlogs, partition: PartitionId) -> Res
 
 /// Whether a record before `end` may be needed by a subscriber. On the partition's leader, this is one local read.
 pub(crate) async fn may_wait(devices: &dyn DeviceHub, partition: PartitionId, end: Offset) -> bool {
-    if !devices.supports(Feature::MqttBacklogs) {
-        return false;
-    }
     // The document precedes its subscriber's records in the log. So a replica that has those records also has the document.
     match CHECKED.get_unconfirmed(devices, partition, "").await {
         Ok(found) => found.value.is_some_and(|checked| checked.to < end.0),

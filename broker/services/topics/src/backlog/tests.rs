@@ -14,7 +14,7 @@ use fleetline_iothub::bag::SystemProperty;
 use fleetline_runtime::{Codec, Table};
 use fleetline_topics::message::{Outgoing, property};
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_types::{FEATURE_LEVEL, Offset, PartitionId, TimestampMs};
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 use prost::Message as _;
 use serde_json::{Value, json};
 
@@ -72,7 +72,6 @@ fn telemetry_session(next: u64) -> SessionRow {
 impl World {
     fn new(limits: &str) -> World {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
-        hub.raise_level(FEATURE_LEVEL);
         hub.put(PARTITIONS_SETTING, "1".to_owned());
         hub.put("mqtt", limits.to_owned());
         World::on(hub)
@@ -430,7 +429,7 @@ async fn a_device_partition_reads_sessions_only_if_a_subscriber_may_need_its_rec
 async fn a_device_partition_waits_for_topic_partitions_for_a_limited_time() {
     let world = World::new("{}");
     world.put("archive", &telemetry_session(0)).await;
-    // The subscription precedes feature level 4, so the review makes the partition wait for it.
+    // The subscription hasn't watched its partition, so the review makes the partition wait for it.
     assert_eq!(world.issues().await, NO_ISSUES);
     world.send_telemetry(b"x", 3);
     world.hub.lead(PARTITION, None);
@@ -623,16 +622,6 @@ async fn a_trim_waits_for_the_copies_and_a_forced_trim_is_reported() {
     assert_eq!(world.backlog("pump").await, (vec![2], true));
 }
 
-#[tokio::test(start_paused = true)]
-async fn nothing_is_written_below_feature_level_4() {
-    let world = World::new("{}");
-    world.hub.release.lock().level = 3;
-    world.put("pump", &session(&["orders"], 0)).await;
-    world.publish("orders", 1);
-    world.trim().await;
-    assert!(world.hub.devices(PARTITION).documents("mqtt/backlog/", "", 1).unwrap().is_empty());
-}
-
 /// The backup is taken between the copy of the second message and its trim.
 #[tokio::test(start_paused = true)]
 async fn a_restore_neither_loses_nor_repeats_a_message() {
@@ -695,17 +684,8 @@ async fn telemetry_is_copied_without_the_lease_before_its_wait_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hub_below_the_feature_level_of_backlogs_trims_without_the_lease() {
-    let world = World::without_lease();
-    world.hub.release.lock().level = 3;
-    world.publish("orders", 1);
-    world.keep(world.due()).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_node_that_has_missed_the_topic_partitions_keeps_waiting_telemetry() {
     let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
-    hub.raise_level(FEATURE_LEVEL);
     let node = hub.node(1);
     node.fall_behind();
     node.set_refresh_failing(true);

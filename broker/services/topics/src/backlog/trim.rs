@@ -68,7 +68,7 @@ pub(crate) async fn run_reviews(backlogs: &Backlogs, issues: &BacklogIssues) {
         sleep(pause).await;
         let begun = Instant::now();
         for partition in backlogs.documents.all_partitions() {
-            if !backlogs.are_enabled() || leading_term(&*backlogs.devices, partition).is_none() {
+            if leading_term(&*backlogs.devices, partition).is_none() {
                 history.remove(&partition);
                 if issues.reviewed.lock().remove(&partition).is_some() {
                     set_gauges(partition, BacklogUsage::default());

@@ -1,7 +1,7 @@
 //! The hub's record of a bridge's session at the remote broker: its client ID, its filters, and its newest connection.
 //!
 //! The remote broker keeps the session, and MQTT has no way to list its subscriptions. The document outlives its bridge, because a
-//! later bridge of the same name continues the session. It exists from feature level 3, with the filters alone below level 4.
+//! later bridge of the same name continues the session. A document from below feature level 4 has only the filters.
 //!
 //! Invariant: the remote broker has accepted connections in the order of their numbers. A node draws the number before it
 //! connects, and uses the connection only if that number is still the newest afterwards.
@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use fleetline_runtime::documents::Versioned;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
-use fleetline_types::Feature;
 use prost::Message;
 
 use super::context::BridgeError;
@@ -30,7 +29,7 @@ struct RemoteSessionRow {
     /// The client ID for a setting that has none.
     #[prost(string, tag = "2")]
     default_client_id: String,
-    /// The number of the newest connection; 0 below feature level 4.
+    /// The number of the newest connection; 0 in a document from below feature level 4.
     #[prost(uint64, tag = "3")]
     connection: u64,
     /// The entries of `from` whose retained messages the hub has fetched in this session.
@@ -57,21 +56,17 @@ pub(super) struct RemoteSession<'a> {
     documents: &'a DocumentStore,
     name: &'a str,
     setting: &'a MqttBridge,
-    level: u32,
     row: RemoteSessionRow,
     version: u64,
 }
 
 impl<'a> RemoteSession<'a> {
-    /// Loads the session, and draws the number of its next connection. `is_old`: the bridge is known to have existed below feature
-    /// level 4, so it keeps the client ID that it had there.
+    /// Loads the session, and draws the number of its next connection.
     pub(super) async fn claim(
         documents: &'a DocumentStore,
         name: &'a str,
         setting: &'a MqttBridge,
-        is_old: bool,
     ) -> Result<RemoteSession<'a>, BridgeError> {
-        let level = documents.devices.feature_level();
         let Versioned { version, value } = documents.get(REMOTE_SESSIONS, name).await?;
         let mut row = value.unwrap_or_default();
         let is_copied = |route: &&Route| match row.connection {
@@ -79,27 +74,22 @@ impl<'a> RemoteSession<'a> {
             _ => row.copied.contains(&RouteRow::from(*route)),
         };
         row.copied = setting.from.iter().filter(is_copied).map(RouteRow::from).collect();
-        if row.default_client_id.is_empty() {
+        if version == 0 {
+            // Other hubs may have a bridge of the same name to the same broker.
+            let mut random = [0; 8];
+            documents.devices.random(&mut random[..6]);
+            row.default_client_id = format!("fleetline-{name}-{:012x}", u64::from_le_bytes(random));
+        } else if row.default_client_id.is_empty() {
+            // The remote broker knows the session of a document without a client ID under this ID.
             row.default_client_id = format!("fleetline-{name}");
-            if Feature::BridgeState.is_enabled_at(level) && version == 0 && !is_old {
-                // Other hubs may have a bridge of the same name to the same broker.
-                let mut random = [0; 8];
-                documents.devices.random(&mut random[..6]);
-                row.default_client_id = format!("fleetline-{name}-{:012x}", u64::from_le_bytes(random));
-            }
         }
-        let mut session = RemoteSession { documents, name, setting, level, row, version };
-        if session.has_numbers() {
-            // The clock keeps the numbers rising if the document is lost.
-            session.row.connection = (session.row.connection + 1).max(documents.devices.now_ms());
-            let wanted = setting.from.iter().map(|route| route.filter.clone());
-            let all: BTreeSet<String> = session.row.filters.drain(..).chain(wanted).collect();
-            session.row.filters = all.into_iter().collect();
-            session.save().await?;
-        } else if version == 0 {
-            // The document tells a later feature level that this bridge has the old client ID.
-            session.save_if_possible().await;
-        }
+        // The clock keeps the numbers rising if the document is lost.
+        row.connection = (row.connection + 1).max(documents.devices.now_ms());
+        let wanted = setting.from.iter().map(|route| route.filter.clone());
+        let all: BTreeSet<String> = row.filters.drain(..).chain(wanted).collect();
+        row.filters = all.into_iter().collect();
+        let mut session = RemoteSession { documents, name, setting, row, version };
+        session.save().await?;
         Ok(session)
     }
 
@@ -108,7 +98,7 @@ impl<'a> RemoteSession<'a> {
         if !is_present {
             self.row.copied.clear();
         }
-        if self.has_numbers() { self.save().await } else { Ok(()) }
+        self.save().await
     }
 
     /// Records that the session has the setting's filters and no others, and whose retained messages the hub has fetched.
@@ -121,7 +111,10 @@ impl<'a> RemoteSession<'a> {
         };
         if row != self.row {
             self.row = row;
-            self.save_if_possible().await;
+            // The bridge works without this write, and the next connection tries again.
+            if let Err(error) = self.save().await {
+                tracing::warn!(bridge = self.name, %error, "the filters of a bridge can't be saved");
+            }
         }
     }
 
@@ -129,9 +122,9 @@ impl<'a> RemoteSession<'a> {
         if self.setting.client_id.is_empty() { &self.row.default_client_id } else { &self.setting.client_id }
     }
 
-    /// The connection's number, from feature level 4 on.
-    pub(super) fn connection(&self) -> Option<u64> {
-        self.has_numbers().then_some(self.row.connection)
+    /// The connection's number.
+    pub(super) fn connection(&self) -> u64 {
+        self.row.connection
     }
 
     /// The filters of the session that the setting doesn't have.
@@ -145,28 +138,10 @@ impl<'a> RemoteSession<'a> {
         self.row.copied.contains(&RouteRow::from(route))
     }
 
-    fn has_numbers(&self) -> bool {
-        Feature::BridgeState.is_enabled_at(self.level)
-    }
-
     async fn save(&mut self) -> Result<(), BridgeError> {
-        let row = if self.has_numbers() {
-            self.row.clone()
-        } else if Feature::BridgeFilters.is_enabled_at(self.level) {
-            RemoteSessionRow { filters: self.row.filters.clone(), ..RemoteSessionRow::default() }
-        } else {
-            return Ok(());
-        };
-        let saved = self.documents.put(REMOTE_SESSIONS, self.name, self.version, &row).await?;
+        let saved = self.documents.put(REMOTE_SESSIONS, self.name, self.version, &self.row).await?;
         self.version = saved.ok_or(BridgeError::Replaced)?;
         Ok(())
-    }
-
-    /// The bridge works without this write, and the next connection tries again.
-    async fn save_if_possible(&mut self) {
-        if let Err(error) = self.save().await {
-            tracing::warn!(bridge = self.name, %error, "the filters of a bridge can't be saved");
-        }
     }
 }
 
@@ -177,35 +152,40 @@ mod tests {
     use super::super::tests::sample;
     use super::*;
 
-    async fn client_id(documents: &DocumentStore, name: &str, is_old: bool) -> String {
-        let setting = MqttBridge::default();
-        RemoteSession::claim(documents, name, &setting, is_old).await.unwrap().client_id().to_owned()
+    async fn client_id(documents: &DocumentStore, name: &str, configured: &str) -> String {
+        let setting = MqttBridge { client_id: configured.to_owned(), ..MqttBridge::default() };
+        RemoteSession::claim(documents, name, &setting).await.unwrap().client_id().to_owned()
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_new_bridges_get_a_unique_client_id() {
         let hub = MemoryHub::new(MemoryOptions { topics: 1, ..MemoryOptions::default() });
         let documents = DocumentStore::new(hub.node(1), 1);
-        hub.raise_level(Feature::BridgeFilters.level());
-        assert_eq!(client_id(&documents, "stored", false).await, "fleetline-stored");
-        hub.raise_level(Feature::BridgeState.level());
-        assert_eq!(client_id(&documents, "stored", false).await, "fleetline-stored");
-        for is_old in [true, false] {
-            assert_eq!(client_id(&documents, "seen", is_old).await, "fleetline-seen");
+        let with_id =
+            RemoteSessionRow { default_client_id: "drawn".to_owned(), ..RemoteSessionRow::default() };
+        let without_id = RemoteSessionRow { filters: vec!["x".to_owned()], ..RemoteSessionRow::default() };
+        for (name, row, expected) in [
+            ("with-id", with_id, "drawn"),
+            ("without-id", without_id, "fleetline-without-id"),
+            ("empty", RemoteSessionRow::default(), "fleetline-empty"),
+        ] {
+            documents.put(REMOTE_SESSIONS, name, 0, &row).await.unwrap().unwrap();
+            assert_eq!(client_id(&documents, name, "").await, expected);
+            assert_eq!(client_id(&documents, name, "configured").await, "configured");
+            assert_eq!(client_id(&documents, name, "").await, expected);
         }
-        let new = client_id(&documents, "new", false).await;
+        let new = client_id(&documents, "new", "").await;
         assert!(new.starts_with("fleetline-new-"), "{new}");
-        assert_eq!(client_id(&documents, "new", false).await, new);
+        assert_eq!(client_id(&documents, "new", "").await, new);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_with_an_older_number_is_not_used() {
         let hub = MemoryHub::new(MemoryOptions { topics: 1, ..MemoryOptions::default() });
-        hub.raise_level(Feature::BridgeState.level());
         let documents = DocumentStore::new(hub.node(1), 1);
         let setting = MqttBridge::default();
-        let mut old = RemoteSession::claim(&documents, "cloud", &setting, false).await.unwrap();
-        let mut new = RemoteSession::claim(&documents, "cloud", &setting, false).await.unwrap();
+        let mut old = RemoteSession::claim(&documents, "cloud", &setting).await.unwrap();
+        let mut new = RemoteSession::claim(&documents, "cloud", &setting).await.unwrap();
         assert!(old.connection() < new.connection());
         assert!(matches!(old.confirm(true).await, Err(BridgeError::Replaced)));
         new.confirm(true).await.unwrap();

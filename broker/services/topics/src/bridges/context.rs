@@ -9,7 +9,7 @@ use fleetline_delivery::owners::{OwnerKind, OwnerNames};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
-use fleetline_settings::definitions::mqtt_bridges::{MqttBridge, Route};
+use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge, Route};
 use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
 use fleetline_types::{PartitionId, TimestampMs};
@@ -77,8 +77,8 @@ impl BridgeContext {
 pub(crate) fn bridge_owners(devices: Arc<dyn DeviceHub>) -> Arc<OwnerKind> {
     OwnerKind::new(devices.clone(), "bridge", move || {
         let settings = devices.settings();
-        let names = settings.mqtt_bridges.keys().cloned().collect();
-        OwnerNames { version: settings.mqtt_bridges_version, names, kept_prefixes: Vec::new() }
+        let names = settings.get(&MQTT_BRIDGES).keys().cloned().collect();
+        OwnerNames { version: settings.version(&MQTT_BRIDGES), names, kept_prefixes: Vec::new() }
     })
 }
 

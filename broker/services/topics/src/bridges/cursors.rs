@@ -1,7 +1,7 @@
 //! A bridge's position in each partition that it exports, and the part of the log that each of its filters applies to.
 //!
 //! Invariant: a filter that is added starts like a new bridge, however far the cursor is behind. A filter that is replaced keeps
-//! its backlog, as far as the new filters match it. Below feature level 4, each filter applies from the cursor on.
+//! its backlog, as far as the new filters match it. In a cursor without spans, each filter applies from the cursor on.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::cursor::{Cursor, CursorDocument, DocumentCursor, Start};
 use fleetline_runtime::{Codec, Table};
-use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
+use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge};
 use fleetline_topics::matching::{matches, overlap};
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 use futures::future::join_all;
 use prost::Message;
 use tokio::time::timeout;
@@ -29,7 +29,8 @@ use crate::topic_rules::placement::changing;
 
 /// The prefix of a bridge's cursors. The bridge's name follows.
 pub(crate) const CURSOR: &str = "mqtt/bridge/";
-const CURSORS: Table<BridgeCursorRow> = Table::new(CURSOR, Codec::protobuf()).ignoring_undecodable();
+pub(super) const CURSORS: Table<BridgeCursorRow> =
+    Table::new(CURSOR, Codec::protobuf()).ignoring_undecodable();
 /// The most spans of removed filters in one cursor. The oldest spans are dropped first.
 const ENDED_SPANS_MAX: usize = 200;
 
@@ -44,16 +45,15 @@ pub(super) struct BridgeCursorRow {
     #[prost(uint64, tag = "2")]
     next: u64,
     /// Not empty until the retained messages have been exported once, and again after a gap in the log or an added filter.
-    /// Release 0.3.0 exports them only then.
     #[prost(uint64, repeated, tag = "3")]
     pub(super) is_new: Vec<u64>,
-    /// Empty below feature level 4.
+    /// Empty in a cursor that was stored below feature level 4.
     #[prost(message, repeated, tag = "4")]
     spans: Vec<SpanRow>,
     /// The version of the setting that last changed the spans. A node with an older setting leaves them alone.
     #[prost(uint64, tag = "5")]
     setting_version: u64,
-    /// `None` below feature level 5.
+    /// `None` in a device partition, and until the bridge has saved the cursor with a summary.
     #[prost(message, optional, tag = "6")]
     pub(super) replaced: Option<ReplacedRow>,
 }
@@ -153,9 +153,8 @@ async fn open_cursor(
     let cluster = &*context.cluster;
     let devices = cluster.devices();
     let settings = devices.settings();
-    let version = settings.mqtt_bridges_version;
-    let sets_filters =
-        devices.supports(Feature::BridgeState) && settings.mqtt_bridges.get(name) == Some(setting);
+    let version = settings.version(&MQTT_BRIDGES);
+    let sets_filters = settings.get(&MQTT_BRIDGES).get(name) == Some(setting);
     let filters: BTreeSet<&str> = setting
         .to
         .iter()
@@ -204,7 +203,10 @@ pub(crate) async fn delete_unused_cursors(
     let reaches =
         |filter: &str| tails.placement.moves_filter(filter) || tails.reached(filter).contains(&partition);
     let is_used = |settings: &HubSettings, name: &str| {
-        settings.mqtt_bridges.get(name).is_some_and(|bridge| bridge.to.iter().any(|to| reaches(&to.filter)))
+        settings
+            .get(&MQTT_BRIDGES)
+            .get(name)
+            .is_some_and(|bridge| bridge.to.iter().any(|to| reaches(&to.filter)))
     };
     // The sweep must not wake idle partitions. A stale listing is harmless, because the deletion is conditional.
     for cursor in CURSORS.scan(devices, partition, "").unconfirmed().all().await? {
@@ -238,8 +240,6 @@ pub(crate) fn after_restore(value: &Bytes, partition: PartitionId, offsets: &dyn
 
 #[cfg(test)]
 mod tests {
-    use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
-
     use super::super::tests::{World, sample};
     use super::*;
 

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use fleetline_delivery::owners::{Courier, Outbox, ParkedMessages};
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::cursor::Start;
 use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
 use fleetline_topics::Message;
-use fleetline_types::{Feature, Offset, PartitionId, Term, TimestampMs};
+use fleetline_types::{Offset, PartitionId, Term, TimestampMs};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -97,8 +96,8 @@ impl Feed {
     }
 
     /// Saves the cursor with the summary of the replaced values.
-    pub(super) async fn save(&mut self, devices: &dyn DeviceHub) -> Result<(), HubError> {
-        if self.retains() && devices.supports(Feature::BridgeReplacedValues) {
+    pub(super) async fn save(&mut self) -> Result<(), HubError> {
+        if self.retains() {
             self.cursor.store.document.replaced = Some(self.replaced.summary());
         }
         self.has_outdated_summary = false;

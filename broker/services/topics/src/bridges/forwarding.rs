@@ -14,7 +14,7 @@ use fleetline_delivery::owners::{Output, Outputs};
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Ack, Packet, PacketId, QoS, encode, reason};
 use fleetline_runtime::page::Page;
-use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
+use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge};
 use fleetline_topics::Message;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -338,13 +338,13 @@ impl<'a> Bridge<'a> {
         let devices = &*self.context.documents.devices;
         let may_save = self.exports.feeds.iter().any(is_due)
             && devices.try_leased_settings().await.is_some()
-            && devices.settings().mqtt_bridges.get(self.name) == Some(self.setting);
+            && devices.settings().get(&MQTT_BRIDGES).get(self.name) == Some(self.setting);
         for (at, feed) in self.exports.feeds.iter_mut().enumerate() {
             if may_save && is_due(feed) {
                 if has_sent_retained {
                     feed.cursor.store.document.is_new.clear();
                 }
-                feed.save(devices).await?;
+                feed.save().await?;
             }
             if feed.state != State::Idle || !self.resync.stage.reads_log() {
                 continue;

@@ -4,8 +4,7 @@
 //! storing them again would put them after newer messages. Each partition has a document that names the connection of the last
 //! import, and a batch is appended only together with a compare-and-set of that document.
 //!
-//! Invariant: a batch is stored at most once, and never after a batch of a later connection. Below feature level 4 connections
-//! have no numbers, and only "at most once" holds.
+//! Invariant: a batch is stored at most once, and never after a batch of a later connection.
 
 use std::collections::HashMap;
 
@@ -21,7 +20,7 @@ use prost::Message;
 
 use super::context::BridgeError;
 use super::inbound::Batches;
-use crate::batch_writer::{APPEND_RETRY, BatchWriter};
+use crate::batch_writer::APPEND_RETRY;
 use crate::error::hub_error;
 
 /// The prefix of these documents. The bridge's name follows.
@@ -41,17 +40,15 @@ struct ImportRow {
 /// Appends the imports of one connection.
 pub(super) struct ImportWriter<'a> {
     name: &'a str,
-    /// `None` if the connection has no number.
-    last: Option<ImportRow>,
+    last: ImportRow,
     /// The version of the document in each partition that this connection has written to.
     versions: HashMap<PartitionId, u64>,
-    unfenced: BatchWriter,
 }
 
 impl<'a> ImportWriter<'a> {
-    pub(super) fn new(name: &'a str, connection: Option<u64>) -> ImportWriter<'a> {
-        let last = connection.map(|connection| ImportRow { connection, round: 0 });
-        ImportWriter { name, last, versions: HashMap::new(), unfenced: BatchWriter::default() }
+    pub(super) fn new(name: &'a str, connection: u64) -> ImportWriter<'a> {
+        let last = ImportRow { connection, round: 0 };
+        ImportWriter { name, last, versions: HashMap::new() }
     }
 
     /// Stores the batches, and retries while their partitions are unavailable.
@@ -60,9 +57,8 @@ impl<'a> ImportWriter<'a> {
         devices: &dyn DeviceHub,
         batches: Batches,
     ) -> Result<(), BridgeError> {
-        let Some(last) = &mut self.last else { return Ok(self.unfenced.append(devices, batches).await?) };
-        last.round += 1;
-        let row = *last;
+        self.last.round += 1;
+        let row = self.last;
         let mut appends = Vec::new();
         for (partition, mut builder) in batches {
             if let Some(batch) = builder.finish(Producer::default(), Compression::None) {
@@ -133,7 +129,7 @@ impl Append<'_> {
 mod tests {
     use fleetline_hub::memory::{Fate, MemoryHub, MemoryOptions};
     use fleetline_topics::message::{self, Outgoing};
-    use fleetline_types::{Feature, TimestampMs};
+    use fleetline_types::TimestampMs;
 
     use super::super::tests::sample;
     use super::*;
@@ -148,10 +144,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_batch_is_stored_once_and_never_after_those_of_a_later_connection() {
         let hub = MemoryHub::new(MemoryOptions { topics: 1, ..MemoryOptions::default() });
-        hub.raise_level(Feature::BridgeState.level());
         let node = hub.node(1);
         let [mut unused, mut paused, mut successor] =
-            [1, 2, 3].map(|connection| ImportWriter::new("cloud", Some(connection)));
+            [1, 2, 3].map(|connection| ImportWriter::new("cloud", connection));
         paused.append(&*node, batches("new")).await.unwrap();
         successor.append(&*node, batches("open")).await.unwrap();
         hub.asks.next(Fate::unheard());

@@ -113,7 +113,7 @@ fn value_of(payload: &[u8]) -> Option<u32> {
 }
 
 impl ReplacedValues {
-    /// Continues from a cursor's summary. Cursors below feature level 5 have none.
+    /// Continues from a cursor's summary. A cursor that was stored below feature level 5 has none.
     pub(super) fn new(row: Option<&ReplacedRow>, now: TimestampMs) -> ReplacedValues {
         let until = Instant::now() + ROLLBACK_MAX;
         let entry = |topic: &TopicRow| {

@@ -3,7 +3,7 @@
 //! A deletion exists only in the log. Once it is trimmed, nothing shows that the remote broker retains a deleted value. The hub
 //! can't delete every remote value that it lacks, because the remote broker may have values of its own.
 //!
-//! Each partition has one list for each bridge, from feature level 4 on, with a document for each topic. The partition's leader
+//! Each partition has one list for each bridge, with a document for each topic. The partition's leader
 //! extends it before a trim, and the bridge removes the deletions that it has exported. A list has the limits of the partition's
 //! retained messages, so it has room for the deletion of all of them.
 
@@ -19,10 +19,10 @@ use fleetline_runtime::documents::Entry;
 use fleetline_runtime::page::Page;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt::MQTT;
-use fleetline_settings::definitions::mqtt_bridges::MqttBridge;
+use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge};
 use fleetline_topics::Message;
 use fleetline_topics::message::Outgoing;
-use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 
 use super::context::{BridgeContext, READ_BYTES, importing_client, route};
 use super::cursors::stored_position;
@@ -105,11 +105,11 @@ pub(crate) async fn keep(
     due: &Range<Offset>,
 ) -> Result<(), HubError> {
     let devices = &*context.documents.devices;
-    if partition.number_of_topics().is_none() || !devices.supports(Feature::BridgeState) {
+    if partition.number_of_topics().is_none() {
         return Ok(());
     }
     let settings = devices.settings();
-    for (name, setting) in &settings.mqtt_bridges {
+    for (name, setting) in settings.get(&MQTT_BRIDGES) {
         keep_for_bridge(context, name, setting, partition, due).await?;
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Runs the bridges whose home partitions this node leads, and reconnects them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use fleetline_mqtt::{QoS, Version, reason};
 use fleetline_runtime::cursor::Start;
 use fleetline_runtime::leader::{leading_term, supervise};
 use fleetline_runtime::retry::Retry;
-use fleetline_settings::definitions::mqtt_bridges::{BridgeProtocol, MqttBridge};
-use fleetline_types::{Feature, Term};
+use fleetline_settings::definitions::mqtt_bridges::{BridgeProtocol, MQTT_BRIDGES, MqttBridge};
+use fleetline_types::Term;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -59,10 +59,6 @@ struct Plan {
     setting: MqttBridge,
     /// The term in which this node leads the bridge's home partition.
     term: Term,
-    /// The feature level lets the bridge fence its imports.
-    has_state: bool,
-    /// This node has seen the bridge below that level.
-    is_old: bool,
 }
 
 /// Counts the connections that have ended as if another client had logged in with the bridge's client ID.
@@ -90,26 +86,18 @@ pub(crate) fn enabled_bridges(cluster: &dyn Cluster) -> BTreeMap<String, MqttBri
     if outbound::is_paused(cluster) {
         BTreeMap::new()
     } else {
-        cluster.devices().settings().mqtt_bridges.clone()
+        cluster.devices().settings().get(&MQTT_BRIDGES).clone()
     }
 }
 
 /// Runs this node's bridges until it is cancelled.
 pub(crate) async fn run_bridges(context: Arc<BridgeContext>) {
-    let mut old = BTreeSet::new();
     let wanted = || {
         let devices = &context.documents.devices;
-        // The settings are read before the level, so a bridge that is newer than the level never counts as old.
-        let settings = devices.settings();
-        let has_state = devices.supports(Feature::BridgeState);
-        if !has_state {
-            old = settings.mqtt_bridges.keys().cloned().collect();
-        }
         let mut plans = BTreeMap::new();
         for (name, setting) in enabled_bridges(&*context.cluster) {
             if let Some(term) = leading_term(&**devices, context.documents.home(&name)) {
-                let is_old = old.contains(&name);
-                plans.insert(name, Plan { setting, term, has_state, is_old });
+                plans.insert(name, Plan { setting, term });
             }
         }
         plans
@@ -232,7 +220,7 @@ async fn connect<'a>(
     protocol: &mut Option<Protocol>,
 ) -> Result<(RemoteSession<'a>, RemoteConnection), BridgeError> {
     let setting = &plan.setting;
-    let mut session = RemoteSession::claim(&context.documents, name, setting, plan.is_old).await?;
+    let mut session = RemoteSession::claim(&context.documents, name, setting).await?;
     let remote =
         RemoteConnection::open(&context.cluster.address_rule(), session.client_id(), setting, protocol)
             .await?;

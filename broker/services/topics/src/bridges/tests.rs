@@ -20,7 +20,7 @@ use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge};
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::Outgoing;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_types::{Feature, Offset, PartitionId, Term};
+use fleetline_types::{Offset, PartitionId, Term};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::sleep;
@@ -226,12 +226,7 @@ pub(super) struct World {
 
 impl World {
     pub(super) async fn new() -> World {
-        World::at_level(Feature::BridgeReplacedValues.level()).await
-    }
-
-    async fn at_level(level: u32) -> World {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
-        hub.raise_level(level);
         hub.put(PARTITIONS_SETTING, "1".to_owned());
         let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
         let context = topics.bridge_context(topics.ensure().await.unwrap());
@@ -255,7 +250,7 @@ impl World {
         let mut bridge = json!({ "address": "mqtt://broker.example", "to": routes(to, ""), "from": routes(from, self.import_prefix) });
         bridge["restoreImports"] = self.restores_imports.into();
         self.hub.put(MQTT_BRIDGES.name, json!({ NAME: bridge }).to_string());
-        self.setting = self.hub.settings().mqtt_bridges[NAME].clone();
+        self.setting = self.hub.settings().get(&MQTT_BRIDGES)[NAME].clone();
         open_cursors(&self.context, NAME, &self.setting, Start::Latest).await.unwrap();
     }
 
@@ -295,8 +290,7 @@ impl World {
         let mut connection = RemoteConnection::accepted(here, self.remote.has_session);
         connection.version = self.remote.version();
         connection.broker_limits = self.remote.broker_limits.unwrap_or(RemoteLimits::DEFAULT);
-        let mut session =
-            RemoteSession::claim(&self.context.documents, NAME, &self.setting, false).await.unwrap();
+        let mut session = RemoteSession::claim(&self.context.documents, NAME, &self.setting).await.unwrap();
         session.confirm(connection.has_session).await.unwrap();
         let mut bridge = Bridge::new(&self.context, NAME, &self.setting, session, connection, exports);
         let remote = &mut self.remote;

@@ -32,7 +32,7 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::settings::HubSettings;
 use fleetline_runtime::health::{Description, Finding, Outages};
 use fleetline_settings::definitions::mqtt_auth_service::{AuthServiceSetting, MQTT_AUTH_SERVICE};
-use fleetline_types::{Feature, NodeId};
+use fleetline_types::NodeId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{Request, StatusCode};
@@ -43,7 +43,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::cache::Cache;
 pub(super) use self::request::sends_address;
 use self::request::{Transport, http_client, request};
-use self::response::{Decision, Login, decision};
+use self::response::{Decision, decision};
 use self::schedule::Schedule;
 use super::admission::{Admission, Consent, Credentials, FOR_EVER};
 use super::permissions::Rights;
@@ -243,8 +243,7 @@ impl AuthService {
         let outcome = match timeout(limit, service.transport.call(request)).await {
             Ok(Ok(response)) => {
                 let status = response.status();
-                let stores_cases = self.devices.supports(Feature::MqttAuthOptions);
-                decision(status, response.body(), Login { credentials, stores_cases })
+                decision(status, response.body(), credentials)
                     .and_then(|decision| service.check_status(status, renewed).map(|()| (decision, status)))
             }
             Ok(Err(error)) if error.is_paused() => return Err(LoginError::Failed(error.to_string())),
@@ -275,7 +274,7 @@ impl AuthService {
                         login = ?credentials.name,
                         skipped_rules = allowed.skipped_rules,
                         "allow rules of the authentication service are skipped: the hub can't evaluate a condition, such as \
-                         zone, or qos below feature level 5"
+                         zone"
                     );
                 }
                 let consent = Consent {

@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
+use fleetline_acl::filter;
 use fleetline_acl::hash::PasswordHash;
-use fleetline_acl::{filter, hash, needs_level};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::Method;
-use fleetline_types::Feature;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use tokio::time::sleep;
@@ -99,11 +98,7 @@ impl Change {
     }
 
     /// The hash to store, if the password changes.
-    pub(crate) fn new_hash(
-        &self,
-        level: u32,
-        hash: impl FnOnce(&[u8]) -> String,
-    ) -> Result<Option<String>, String> {
+    pub(crate) fn new_hash(&self, hash: impl FnOnce(&[u8]) -> String) -> Result<Option<String>, String> {
         match (&self.password, &self.password_hash) {
             (Some(_), Some(_)) => Err("give either password or passwordHash".to_owned()),
             // An unset shell variable would otherwise create a client that needs no password.
@@ -111,9 +106,6 @@ impl Change {
             (Some(password), None) => Ok(Some(hash(password.as_bytes()))),
             (None, Some(given)) => {
                 PasswordHash::parse(given).map_err(|cause| format!("passwordHash: {cause}"))?;
-                if hash::needs_level(given) && !Feature::MqttAccessRules.is_enabled_at(level) {
-                    return Err(needs_level("password hashes of this format", level));
-                }
                 Ok(Some(given.clone()))
             }
             (None, None) => Ok(self.removes_password.then(String::new)),
@@ -125,7 +117,6 @@ impl Change {
         &self,
         before: Option<&Client>,
         hash: Option<&String>,
-        level: u32,
     ) -> Result<Option<Client>, String> {
         if before.is_none() && !self.creates {
             return Ok(None);
@@ -154,11 +145,8 @@ impl Change {
             return Err("a new client needs a password, a certificate, or byToken".to_owned());
         }
         let rules = client.rules();
-        if rules.denies() && !Feature::MqttAccessRules.is_enabled_at(level) {
-            return Err(needs_level("deny rules", level));
-        }
         for text in rules.filters() {
-            // Release 0.2.0 stored any text, and such a client must stay changeable.
+            // A stored client can have an invalid filter (from release 0.2.0), and must stay changeable.
             filter::check(text)
                 .or_else(|error| stored.filters().find(|old| *old == text).map(drop).ok_or(error))?;
         }
@@ -174,15 +162,14 @@ impl Clients {
         change: Option<Change>,
         waits: bool,
     ) -> Result<Changed, TopicsError> {
-        let level = self.documents.devices.feature_level();
         let hashed = match change.as_ref().and_then(|change| change.password.as_deref()) {
             Some(password) => self.hash_in_background(password).await?,
             None => String::new(),
         };
-        let hash = change.as_ref().map(|change| change.new_hash(level, |_| hashed));
+        let hash = change.as_ref().map(|change| change.new_hash(|_| hashed));
         let hash = hash.transpose().map_err(TopicsError::Refused)?.flatten();
         let apply = |before: Option<&Client>| match &change {
-            Some(change) => change.apply(before, hash.as_ref(), level).map_err(TopicsError::Refused),
+            Some(change) => change.apply(before, hash.as_ref()).map_err(TopicsError::Refused),
             None => Ok(None),
         };
         let changed = self.update(name, apply).await;
@@ -206,10 +193,6 @@ impl Clients {
         if silent.is_empty() {
             return Ok(());
         }
-        if !self.documents.devices.supports(Feature::MqttAccessRules) {
-            tracing::warn!(client = ?name, nodes = ?silent, "connections of a changed client may last five minutes at these nodes");
-            return Ok(());
-        }
         tracing::info!(client = ?name, nodes = ?silent, "these nodes didn't confirm the change of an MQTT client");
         self.revocations.record(name).await.map_err(|error| {
             HubError::Unknown(format!(
@@ -229,10 +212,10 @@ mod tests {
 
     use super::*;
 
-    fn put(before: Option<&Client>, body: &Value, level: u32) -> Result<Client, String> {
+    fn put(before: Option<&Client>, body: &Value) -> Result<Client, String> {
         let change = Change::put(body.to_string().as_bytes())?;
-        let hash = change.new_hash(level, |_| "hashed".to_owned())?;
-        Ok(change.apply(before, hash.as_ref(), level)?.unwrap())
+        let hash = change.new_hash(|_| "hashed".to_owned())?;
+        Ok(change.apply(before, hash.as_ref())?.unwrap())
     }
 
     #[test]
@@ -241,44 +224,34 @@ mod tests {
             "password": "p", "publish": ["#"], "subscribe": [], "denyPublish": ["lock"], "disabled": true,
             "attributes": { "site": 17 },
         });
-        let first = put(None, &body, Feature::MqttAccessRules.level()).unwrap();
-        let second = put(
-            Some(&first),
-            &json!({ "publish": ["a"], "subscribe": [] }),
-            Feature::MqttAccessRules.level(),
-        )
-        .unwrap();
+        let first = put(None, &body).unwrap();
+        let second = put(Some(&first), &json!({ "publish": ["a"], "subscribe": [] })).unwrap();
         assert_eq!((&second.denials, second.row.disabled), (&first.denials, false));
         assert_eq!((second.row.password.as_str(), second.row.attributes.as_str()), ("hashed", ""));
         let patch = Change::patch(br#"{"password": "new"}"#).unwrap();
         let hash = "new hash".to_owned();
         let mut expected = first.clone();
         expected.row.password.clone_from(&hash);
-        assert_eq!(
-            patch.apply(Some(&first), Some(&hash), Feature::MqttAccessRules.level()),
-            Ok(Some(expected))
-        );
-        assert_eq!(patch.apply(None, Some(&hash), Feature::MqttAccessRules.level()), Ok(None));
+        assert_eq!(patch.apply(Some(&first), Some(&hash)), Ok(Some(expected)));
+        assert_eq!(patch.apply(None, Some(&hash)), Ok(None));
     }
 
     #[test]
-    fn bad_clients_and_forms_that_old_nodes_ignore_are_refused() {
-        let old_hash = "PBKDF2$sha256$100$AA==$AA==";
+    fn invalid_clients_are_refused() {
+        let imported_hash = "PBKDF2$sha256$100$AA==$AA==";
         let cases = [
-            (json!({ "password": "p", "denySubscribe": ["a"] }), 2, "deny rules need feature level 3"),
-            (json!({ "passwordHash": old_hash }), 2, "need feature level 3"),
-            (json!({ "passwordHash": "plain" }), 3, "not a hash"),
-            (json!({ "password": "p", "denyPublish": ["a/#/b"] }), 3, "not a topic filter"),
-            (json!({ "password": "" }), 3, "password is empty"),
-            (json!({ "password": "", "byToken": true }), 3, "password is empty"),
-            (json!({}), 3, "needs a password"),
+            (json!({ "passwordHash": "plain" }), "not a hash"),
+            (json!({ "password": "p", "denyPublish": ["a/#/b"] }), "not a topic filter"),
+            (json!({ "password": "" }), "password is empty"),
+            (json!({ "password": "", "byToken": true }), "password is empty"),
+            (json!({}), "needs a password"),
         ];
-        for (mut body, level, cause) in cases {
+        for (mut body, cause) in cases {
             (body["publish"], body["subscribe"]) = (json!([]), json!([]));
-            let error = put(None, &body, level).unwrap_err();
+            let error = put(None, &body).unwrap_err();
             assert!(error.contains(cause), "{body}: {error}");
         }
-        assert!(put(None, &json!({ "passwordHash": old_hash, "publish": [], "subscribe": [] }), 3).is_ok());
+        assert!(put(None, &json!({ "passwordHash": imported_hash, "publish": [], "subscribe": [] })).is_ok());
     }
 
     #[test]
@@ -286,8 +259,8 @@ mod tests {
         let mut before = Client::default();
         before.row.password = "a hash".to_owned();
         let change = Change::upsert(br#"{"byAuthority": true}"#).unwrap().without_password();
-        let hash = change.new_hash(4, |_| "another hash".to_owned()).unwrap();
-        let after = change.apply(Some(&before), hash.as_ref(), 4).unwrap().unwrap();
+        let hash = change.new_hash(|_| "another hash".to_owned()).unwrap();
+        let after = change.apply(Some(&before), hash.as_ref()).unwrap().unwrap();
         assert_eq!((after.row.password.as_str(), after.row.by_authority), ("", true));
     }
 }

@@ -10,7 +10,7 @@ use fleetline_acl::{Permissions, Rules};
 use fleetline_topics::matching::{covers, matches, overlap};
 use prost::Message;
 
-/// What the authentication service has granted a client. The client's session stores it, from feature level 4 on.
+/// What the authentication service has granted a client. The client's session stores it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct GrantRow {
     /// The rules for publishing, in the order of their evaluation.
@@ -35,7 +35,7 @@ pub(crate) struct RuleRow {
     pub(crate) filter: String,
     #[prost(bool, tag = "2")]
     pub(crate) allows: bool,
-    /// The [cases](case) in which it doesn't apply. From feature level 5, because earlier releases would ignore this.
+    /// The [cases](case) in which it doesn't apply.
     #[prost(uint32, tag = "3")]
     pub(crate) except: u32,
 }

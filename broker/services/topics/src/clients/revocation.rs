@@ -10,7 +10,6 @@
 //! changes a client returns, each node has either ended its connections or has stopped serving them. This needs clocks that
 //! run at about the same rate, but not clocks that agree.
 //!
-//! The journal is written from feature level 3 on. Before that, a node that misses the call notices within [`REVIEW_EVERY`].
 //! Groups and anonymous clients depend on settings, whose versions each node follows. A node that has lost the settings lease
 //! may miss a change. It doesn't extend the lease of stored clients, and closes the connections of anonymous clients.
 
@@ -25,6 +24,7 @@ use fleetline_hub::devices::hub::LeaseState;
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::mqtt_anonymous::MQTT_ANONYMOUS;
 use fleetline_settings::definitions::mqtt_auth_service::MQTT_AUTH_SERVICE;
+use fleetline_settings::definitions::mqtt_groups::MQTT_GROUPS;
 use fleetline_types::PartitionId;
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -334,7 +334,7 @@ impl Revocations {
                 anonymous = settings.version(&MQTT_ANONYMOUS);
                 self.review_anonymous();
             }
-            let current = (settings.mqtt_groups_version, settings.version(&MQTT_AUTH_SERVICE));
+            let current = (settings.version(&MQTT_GROUPS), settings.version(&MQTT_AUTH_SERVICE));
             if is_due || versions != current {
                 versions = current;
                 let reviewed = self.review_all().await;
@@ -359,7 +359,6 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn open_connections_need_the_settings_lease() {
         let hub = MemoryHub::new(MemoryOptions { topics: 1, ..MemoryOptions::default() });
-        hub.release.lock().level = 3;
         let node = hub.node(1);
         let revocations = Revocations::new(DocumentStore::new(node.clone(), 1));
         let stranger = Connections::new(1).register(DeviceKey::device("stranger"));

@@ -97,7 +97,7 @@ impl ClientRow {
     }
 }
 
-/// The deny rules of a client. They are further fields of its [`ClientRow`], written from feature level 3 on.
+/// The deny rules of a client. They are further fields of its [`ClientRow`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct DenialsRow {
     #[prost(string, repeated, tag = "9")]

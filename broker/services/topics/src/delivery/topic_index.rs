@@ -325,7 +325,7 @@ mod tests {
     use fleetline_iothub::bag::SystemProperty;
     use fleetline_topics::matching::matches;
     use fleetline_topics::message::Outgoing;
-    use fleetline_types::{FEATURE_LEVEL, TimestampMs};
+    use fleetline_types::TimestampMs;
 
     use super::*;
 
@@ -416,7 +416,6 @@ mod tests {
         let record = EventRow { device: "d".into(), system: vec![stamp], ..EventRow::default() };
         let telemetry = [EventRow { endpoints: endpoints::TELEMETRY, ..record }];
         let original = MemoryHub::new(MemoryOptions::default());
-        original.raise_level(FEATURE_LEVEL);
         original.store_records(partition, &telemetry);
         let hub = original.restore(&[original.back_up(partition)], &[]).unwrap();
         hub.start(1);

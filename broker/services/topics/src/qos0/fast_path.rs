@@ -1,8 +1,8 @@
 //! Delivers QoS 0 messages directly to their subscribers, without the log.
 //!
 //! Subscribers of this node get them at once, and subscribers of other nodes through `forwarding`. A message is stored as
-//! usual if some reader needs it in the log: `topic-streams`, a bridge, a route, a workflow, an alarm rule, a shared subscription, a subscriber
-//! that is behind, or a node of an earlier release.
+//! usual if some reader needs it in the log: `topic-streams`, a bridge, a route, a workflow, an alarm rule, a shared
+//! subscription, a subscriber that is behind, or a node whose interest is unknown.
 //!
 //! Called by the MQTT front end. Invariant: a publisher's messages in one partition reach subscribers in order, whether they
 //! are stored or not.
@@ -13,7 +13,9 @@ use std::time::Duration;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
+use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
 use fleetline_settings::definitions::routing::ROUTING;
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_topics::Message;
 use fleetline_topics::matching::matches;
 use fleetline_topics::message::Outgoing;
@@ -162,8 +164,8 @@ impl FastPath {
     /// Whether a topic's messages are forwarded to an event hub, another broker, a workflow, an alarm rule or the endpoint of a route.
     fn has_log_reader(&self, topic: &str, cache: &mut FilterCache) -> bool {
         let settings = self.devices.settings();
-        let mut streams = settings.topic_streams.values().flatten();
-        let mut bridged = settings.mqtt_bridges.values().flat_map(|bridge| &bridge.to);
+        let mut streams = settings.get(&TOPIC_STREAMS).values().flatten();
+        let mut bridged = settings.get(&MQTT_BRIDGES).values().flat_map(|bridge| &bridge.to);
         streams.any(|filter| matches(filter, topic))
             || cache.current(&self.stored_filters).iter().any(|filter| matches(filter, topic))
             || bridged.any(|route| matches(&route.filter, topic))

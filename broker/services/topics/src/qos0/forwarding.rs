@@ -87,7 +87,7 @@ pub(crate) struct Call {
     /// The messages; empty if the call only announces the interest.
     #[prost(bytes = "bytes", tag = "2")]
     batch: Bytes,
-    /// By partition: subscribers first get the stored messages before this offset. Release 0.2.0 ignores it.
+    /// By partition: subscribers first get the stored messages before this offset.
     #[prost(btree_map = "uint32, uint64", tag = "3")]
     behind: BTreeMap<u32, u64>,
 }
@@ -296,7 +296,7 @@ impl Forwarder {
         }
     }
 
-    /// Forgets a node's interest. The node is silent or of an earlier release, so it may need the log.
+    /// Forgets a node's interest. The node doesn't answer, so it may need the log.
     fn forget_interest(&self, peer: &Peer) {
         {
             let mut waiting = peer.waiting.lock();

@@ -189,8 +189,7 @@ impl RetainedReader {
     async fn end_of(&self, partition: PartitionId) -> Result<Offset, HubError> {
         // No document has an empty name, so the answer has only the end of the log.
         let answer = self.devices.ask(partition, Request::Documents(AskDocuments::one(""))).await?;
-        // A leader of an earlier release doesn't report the end. Then no cached page counts as current.
-        Ok(Offset(if answer.end == 0 { u64::MAX } else { answer.end }))
+        Ok(Offset(answer.end))
     }
 
     async fn page(&self, key: &Key, is_one: bool) -> Result<Page, HubError> {

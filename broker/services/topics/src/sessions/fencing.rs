@@ -30,7 +30,7 @@ use crate::rpc::{CallNumber, NUMBERS};
 /// Tells a node a partition, followed by all its connections that own a session there.
 pub(crate) const SESSION_OWNERS: Method<Vec<u64>, ()> =
     CallNumber::SessionOwners.method(NUMBERS, Codec::EMPTY);
-/// Tells the leader of a partition the nodes that have missed the end of a session there. Release 0.3.0 refuses it.
+/// Tells the leader of a partition the nodes that have missed the end of a session there.
 pub(crate) const REQUEST_SWEEP: Method<Vec<u64>, ()> = CallNumber::RequestSweep.method(NUMBERS, Codec::EMPTY);
 /// How long a login waits for [`REQUEST_SWEEP`].
 const REQUEST_SWEEP_TIMEOUT: Duration = Duration::from_millis(500);

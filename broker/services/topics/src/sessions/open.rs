@@ -5,14 +5,13 @@
 use fleetline_devices::ConnectionPlace;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::Versioned;
-use fleetline_types::{Feature, NodeId, mutant, situation};
+use fleetline_types::{NodeId, mutant, situation};
 use tokio::time::sleep;
 
 use super::ownership::{Claim, Identity};
 use super::rows::{ENCODED_SESSIONS, Extension, SESSIONS, SessionRow, WillRow, encode};
 use super::store::{ATTEMPTS, Session, Sessions};
 use super::subscription_journal::Journal;
-use super::suspension;
 use super::takeover::{self, Ending, HAND_OVER};
 use super::takeover_backoff::TakeoverRow;
 use crate::clients::permissions::Rights;
@@ -23,7 +22,7 @@ use crate::error::{TopicsError, hub_error};
 pub struct OpenRequest {
     /// The client id.
     pub client: String,
-    /// The user name of CONNECT.
+    /// The user name of CONNECT. It identifies the owner of a session that was stored below feature level 3.
     pub login: String,
     /// The client's address.
     pub address: String,
@@ -66,44 +65,13 @@ struct Closed {
 }
 
 impl Sessions {
-    /// Makes a connection the owner of its client's session, and returns whether an earlier session continues. This fails
-    /// unless the client `is_there` still, because it may have a newer connection.
-    ///
-    /// # Errors
-    /// [`TopicsError::OtherLogin`] when the session belongs to another login.
-    pub async fn open(
-        &self,
-        opening: &OpenRequest,
-        place: &ConnectionPlace,
-        is_there: impl Fn() -> bool,
-    ) -> Result<(Session, bool), TopicsError> {
-        let identity =
-            Identity { name: &opening.login, anonymous_from: None, grant: None, may_subscribe: &|_| true };
-        let opened = self.take(opening, identity, None, false, place, is_there).await?;
-        Ok((opened.session, opened.present))
-    }
-
-    /// Like [`Sessions::open`], for a session that belongs to the authenticated identity and may have any number of
-    /// subscriptions. Continue with [`Sessions::save_changes`] and [`Sessions::close_with`].
-    ///
-    /// # Errors
-    /// [`TopicsError::OtherLogin`] when the session belongs to another login.
-    pub async fn open_as(
-        &self,
-        opening: &OpenRequest,
-        identity: Identity<'_>,
-        place: &ConnectionPlace,
-        is_there: impl Fn() -> bool,
-    ) -> Result<Opened, TopicsError> {
-        self.take(opening, identity, None, self.supports_journals(), place, is_there).await
-    }
-
-    /// Like [`Sessions::open_as`], for the login that got these rights. From feature level 4, its will is discarded if the
+    /// Makes a connection the owner of its client's session, which belongs to the login that got these rights. This fails
+    /// unless the client `is_there` still, because it may have a newer connection. The connection's will is discarded if the
     /// client's credentials have changed since that login.
     ///
     /// # Errors
     /// [`TopicsError::OtherLogin`] when the session belongs to another login.
-    pub async fn open_with_rights(
+    pub async fn open(
         &self,
         opening: &OpenRequest,
         rights: &Rights,
@@ -118,23 +86,16 @@ impl Sessions {
             grant: grant.as_deref(),
             may_subscribe: &may_subscribe,
         };
-        let stores_digest = self.devices.supports(Feature::MqttAuthService);
-        let credentials = rights.credentials_digest().filter(|_| stores_digest && opening.will.is_some());
-        self.take(opening, identity, credentials, self.supports_journals(), place, is_there).await
+        let credentials = rights.credentials_digest().filter(|_| opening.will.is_some());
+        self.take(opening, identity, credentials, place, is_there).await
     }
 
-    /// Adapts a session that was just opened to the permissions of its connection. If it returns `true`, the next save has to
-    /// write all subscriptions.
-    pub fn follow_permissions(&self, client: &str, row: &mut SessionRow, rights: &Rights) -> bool {
-        suspension::follow_permissions(self, client, row, rights)
-    }
-
-    async fn take(
+    /// Opens the session for an identity. `credentials` is the digest that its will is stored with.
+    pub(super) async fn take(
         &self,
         opening: &OpenRequest,
         identity: Identity<'_>,
         credentials: Option<u64>,
-        has_journal: bool,
         place: &ConnectionPlace,
         is_there: impl Fn() -> bool,
     ) -> Result<Opened, TopicsError> {
@@ -167,13 +128,10 @@ impl Sessions {
                 is_too_late(will) || mutant("a will is sent although its client is back")
             });
             self.discard_revoked_wills(&opening.client, &mut before, &extension).await?;
-            // This node may not have heard yet of the feature level that the session was stored at.
-            let has_journal = has_journal || extension != Extension::default() || identity.grant.is_some();
-            let login = if has_journal { identity.name } else { &opening.login };
             let anonymous_from =
                 identity.anonymous_from.map(|address| address.to_string()).unwrap_or_default();
             // These fields decide whether a due will may be published, so they must not change while it waits.
-            let is_same_identity = before.login == login
+            let is_same_identity = before.login == identity.name
                 && extension.anonymous_from == anonymous_from
                 && extension.grant.as_deref() == identity.grant;
             if !is_same_identity && !before.due.is_empty() {
@@ -192,19 +150,14 @@ impl Sessions {
                 if before.due.is_empty() { credentials } else { extension.will_credentials };
             let extension = if present { extension } else { Extension::default() };
             let grant = identity.grant.cloned().map(Box::new);
-            let extension = Extension {
-                login_is_identity: has_journal,
-                anonymous_from,
-                grant,
-                will_credentials,
-                ..extension
-            };
+            let extension =
+                Extension { login_is_identity: true, anonymous_from, grant, will_credentials, ..extension };
             let will = opening.will.clone().map(|will| WillRow { name: name_of(place), ..will });
             let due = before.due.clone();
             let kept = if present { before } else { SessionRow::default() };
             let row = SessionRow {
                 owner: Some(place.clone()),
-                login: login.to_owned(),
+                login: identity.name.to_owned(),
                 expiry_secs: opening.expiry_secs,
                 ended_ms: 0,
                 // The new will is stored only after the due wills are published. A client that is refused because of them
@@ -234,7 +187,7 @@ impl Sessions {
             let mut session = Session { client, row, version, number: version };
             let extension = Extension { will_credentials: credentials, ..extension };
             self.replace_due_wills(&mut session, &extension, will).await?;
-            let mut journal = Journal::new(extension, has_journal);
+            let mut journal = Journal::new(extension);
             self.load(&mut session, &mut journal).await?;
             return Ok(Opened { session, journal, present });
         }

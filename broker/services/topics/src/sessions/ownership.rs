@@ -1,8 +1,8 @@
 //! Whose session a client id is, and whose wills may still be published.
 //!
-//! From feature level 3 a session names the authenticated client, however that client proved who it is. Earlier sessions name
-//! the user name of CONNECT, which is empty for a client that showed only a certificate or a token. Such a session gets its
-//! owner when its client returns.
+//! A session names the authenticated client, however that client proved who it is. A session that was stored below feature
+//! level 3 names the user name of CONNECT, which is empty for a client that showed only a certificate or a token. Such a session
+//! gets its owner when its client returns.
 //!
 //! Invariant: a client of the authentication service and a stored client never continue each other's sessions, even if they
 //! have the same name.
@@ -22,15 +22,15 @@ use crate::clients::rows::{CLIENTS, Client};
 
 /// The authenticated identity that opens a session.
 #[derive(Clone, Copy)]
-pub struct Identity<'a> {
+pub(super) struct Identity<'a> {
     /// The name of the authenticated client; empty for an anonymous one.
-    pub name: &'a str,
+    pub(super) name: &'a str,
     /// The address of a client that the setting `mqtt-anonymous` has admitted.
-    pub anonymous_from: Option<IpAddr>,
+    pub(super) anonymous_from: Option<IpAddr>,
     /// What the authentication service has granted, if it has accepted the client.
-    pub grant: Option<&'a GrantRow>,
+    pub(super) grant: Option<&'a GrantRow>,
     /// Whether it may subscribe to a filter.
-    pub may_subscribe: &'a (dyn Fn(&str) -> bool + Sync),
+    pub(super) may_subscribe: &'a (dyn Fn(&str) -> bool + Sync),
 }
 
 /// What the permissions of a stored session depend on.

@@ -1,4 +1,4 @@
-//! The stored form of a session's document: a [`SessionRow`], followed from feature level 3 by an [`Extension`].
+//! The stored form of a session's document: a [`SessionRow`], followed by an [`Extension`].
 //!
 //! Both are parts of one protobuf message, with different field numbers. Code that writes a session back must keep both.
 
@@ -64,7 +64,7 @@ pub struct SessionRow {
     /// The recent takeovers, if its connection has taken it from another connection.
     #[prost(message, optional, boxed, tag = "12")]
     pub contest: Option<Box<TakeoverRow>>,
-    /// The messages before its cursors that wait for a permission to return. From feature level 4.
+    /// The messages before its cursors that wait for a permission to return.
     #[prost(message, optional, boxed, tag = "19")]
     pub withheld: Option<Box<WithheldRow>>,
 }
@@ -110,11 +110,10 @@ pub struct SubscriptionRow {
     /// For a shared subscription: the QoS 2 messages that the session has taken, until the share has marked them as done.
     #[prost(message, repeated, tag = "9")]
     pub taken: Vec<PositionRow>,
-    /// Its login has lost the permission for it. Its backlog starts at `since`, although the session's cursors move on. From
-    /// feature level 4.
+    /// Its login has lost the permission for it. Its backlog starts at `since`, although the session's cursors move on.
     #[prost(bool, tag = "10")]
     pub suspended: bool,
-    /// The parts of the filter that its connections have been permitted, oldest first. From feature level 4.
+    /// The parts of the filter that its connections have been permitted, oldest first.
     #[prost(message, repeated, tag = "11")]
     pub scopes: Vec<ScopeRow>,
 }
@@ -190,7 +189,7 @@ pub struct WillRow {
     pub connection: u64,
 }
 
-/// The fields that feature level 3 adds to a session.
+/// The fields of a session that its connection doesn't keep in the row. A session that was stored below feature level 3 has none.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Extension {
     /// The session's `login` is the authenticated client, or empty for an anonymous one. Otherwise it is the user name of CONNECT.
@@ -211,11 +210,10 @@ pub(crate) struct Extension {
     /// The address of the last connection, if the setting `mqtt-anonymous` admitted it. Its will needs a rule for this address.
     #[prost(string, tag = "18")]
     pub(crate) anonymous_from: String,
-    /// What the authentication service granted the last connection. If it is set, `login` is not a stored client. From feature
-    /// level 4.
+    /// What the authentication service granted the last connection. If it is set, `login` is not a stored client.
     #[prost(message, optional, boxed, tag = "20")]
     pub(crate) grant: Option<Box<GrantRow>>,
-    /// The digest of the credentials of the login that set the will, or the due wills. From feature level 4.
+    /// The digest of the credentials of the login that set the will, or the due wills.
     #[prost(fixed64, optional, tag = "21")]
     pub(crate) will_credentials: Option<u64>,
 }

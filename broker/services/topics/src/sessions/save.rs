@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use fleetline_devices::ConnectionPlace;
-use fleetline_devices::level_limits::DOCUMENT_BYTES_MAX;
-use prost::Message as _;
 use tokio::time::{Instant, sleep};
 
-use super::rows::{Extension, SessionRow};
 use super::store::{ATTEMPTS, Session, Sessions, keeps_changing};
 use super::subscription_journal::Journal;
 use crate::error::TopicsError;
@@ -17,34 +14,16 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The delay between later attempts, which a whole fleet may make at once.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How much a session's document may grow outside a save, when the session ends or is resumed.
-pub(super) const SPARE_BYTES: usize = 9 << 10;
 
 impl Sessions {
-    /// Saves a session. `false`: another connection has it.
-    ///
-    /// # Errors
-    /// When its partition doesn't answer, or the session is too large.
-    pub async fn save(&self, session: &mut Session) -> Result<bool, TopicsError> {
-        self.write_session(session, &Extension::default()).await
-    }
-
     /// Saves a session whose row has only the subscriptions that are new or changed since the journal's last segment. If the
     /// row has no subscriptions afterwards, they have moved to a segment. `false`: another connection has the session.
     ///
     /// # Errors
     /// When its partition doesn't answer, or the session is too large.
-    pub async fn save_changes(
-        &self,
-        session: &mut Session,
-        journal: &mut Journal,
-    ) -> Result<bool, TopicsError> {
+    pub async fn save(&self, session: &mut Session, journal: &mut Journal) -> Result<bool, TopicsError> {
         if !self.append(session, journal).await? {
             return Ok(false);
-        }
-        // Only earlier releases need a document of 64 KiB. A session's other parts are limited by the window of its client.
-        if !journal.is_enabled() {
-            session.row.fit();
         }
         let is_saved = self.write_session(session, &journal.extension).await?;
         if is_saved {
@@ -53,18 +32,13 @@ impl Sessions {
         Ok(is_saved)
     }
 
-    /// Ends a connection's ownership: publishes its will unless that is delayed, and starts the expiry interval. For a
-    /// delayed will, returns its delay and the version to pass to [`Sessions::settle_if`].
-    pub async fn close(&self, session: Session) -> Option<(Duration, u64)> {
-        self.close_with(session, Journal::default()).await
-    }
-
-    /// [`Sessions::close`] for a session of [`Sessions::open_as`], whose row is as for [`Sessions::save_changes`].
-    pub async fn close_with(&self, session: Session, journal: Journal) -> Option<(Duration, u64)> {
+    /// Ends a connection's ownership: publishes its will unless that is delayed, and starts the expiry interval. The row is as
+    /// for [`Sessions::save`]. For a delayed will, returns its delay and the version to pass to [`Sessions::settle_if`].
+    pub async fn close(&self, session: Session, journal: Journal) -> Option<(Duration, u64)> {
         self.save_end(session, journal, false).await
     }
 
-    /// [`Sessions::close_with`] for a connection whose will was cancelled or revoked. A will that is still in the row is logged
+    /// [`Sessions::close`] for a connection whose will was cancelled or revoked. A will that is still in the row is logged
     /// as revoked.
     ///
     /// It outwaits an outage of any length, because a sweep would publish the stored will. The connection stays registered
@@ -123,7 +97,7 @@ impl Sessions {
             let is_written = if session.row.expiry_secs == 0 && published.is_ok() {
                 self.remove(session, journal.written()).await?
             } else {
-                self.save_changes(session, journal).await?
+                self.save(session, journal).await?
             };
             if is_written {
                 return Ok(());
@@ -137,23 +111,5 @@ impl Sessions {
             }
         }
         Err(keeps_changing())
-    }
-}
-
-impl SessionRow {
-    /// If the row is too large for a document, drops the packet IDs of QoS 1 messages. Those messages are read from the log
-    /// again.
-    pub fn fit(&mut self) {
-        // A will beyond the spare bytes exists only from feature level 3 on, where the document may be larger for it.
-        let large_will = self.will.as_ref().map_or(0, |will| will.batch.len().saturating_sub(SPARE_BYTES));
-        if self.encoded_len() + SPARE_BYTES <= DOCUMENT_BYTES_MAX + large_will {
-            return;
-        }
-        for cursor in &mut self.cursors {
-            let left_out =
-                self.open.iter().filter(|open| open.may_repeat && open.partition == cursor.partition);
-            cursor.next = left_out.map(|open| open.offset).fold(cursor.next, u64::min);
-        }
-        self.open.retain(|open| !open.may_repeat);
     }
 }

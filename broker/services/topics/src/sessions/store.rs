@@ -7,7 +7,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::{Entry, Scan, Versioned};
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 
 use super::rows::{ENCODED_SESSIONS, Extension, SESSIONS, SessionRow, StoredSession, encode};
 use crate::document_store::{DocumentStore, OrderedScan};
@@ -85,16 +85,6 @@ impl OrderedSessions<'_> {
 impl Sessions {
     pub(crate) fn new(cluster: Arc<dyn Cluster>, documents: DocumentStore) -> Sessions {
         Sessions { devices: cluster.devices(), cluster, documents, is_sweep_requested: Arc::default() }
-    }
-
-    /// Whether all nodes know sessions with a subscription journal, whose login is the authenticated identity.
-    pub(super) fn supports_journals(&self) -> bool {
-        self.devices.supports(Feature::MqttSessionState)
-    }
-
-    /// Whether all nodes know the stored forms with which messages wait for a permission.
-    pub fn keeps_forbidden_messages(&self) -> bool {
-        self.devices.supports(Feature::SuspendedSubscriptions)
     }
 
     /// Reads the session of a client ID.

@@ -7,7 +7,6 @@
 //!
 //! When the changes in the session's document exceed [`INLINE_BYTES_MAX`], a save moves them to new segments. When most records
 //! in the segments are outdated, the connection writes all its subscriptions once more, and `first` moves past the old segments.
-//! Segments exist from feature level 3.
 //!
 //! Invariants:
 //! 1. Writing the session's document commits its segments, so subscriptions and cursors change atomically.
@@ -61,7 +60,6 @@ pub(crate) struct SegmentRow {
 #[derive(Debug, Default)]
 pub struct Journal {
     pub(super) extension: Extension,
-    is_enabled: bool,
     /// Records in the segments, including outdated ones.
     records: usize,
     /// Segments from here to the first one are still to be deleted.
@@ -70,18 +68,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new(extension: Extension, is_enabled: bool) -> Journal {
-        Journal { undeleted: extension.first_segment, extension, is_enabled, ..Journal::default() }
-    }
-
-    /// Whether the session may use the stored form of feature level 3. If not, it has to fit into one document.
-    pub fn is_enabled(&self) -> bool {
-        self.is_enabled
-    }
-
-    /// Enables the journal if the cluster's feature level has risen since the session was opened.
-    pub fn follow_level(&mut self, sessions: &Sessions) {
-        self.is_enabled = self.is_enabled || sessions.supports_journals();
+    pub(super) fn new(extension: Extension) -> Journal {
+        Journal { undeleted: extension.first_segment, extension, ..Journal::default() }
     }
 
     /// How many of the subscriptions that the session was opened with are in segments. They come first. The others have to be in
@@ -252,7 +240,7 @@ impl Sessions {
         let records = unsubscribed.len() + subscriptions.len();
         let bytes =
             unsubscribed.iter().map(String::len).chain(subscriptions.iter().map(Message::encoded_len));
-        if !journal.is_enabled || bytes.sum::<usize>() + records * FRAME_BYTES <= INLINE_BYTES_MAX {
+        if bytes.sum::<usize>() + records * FRAME_BYTES <= INLINE_BYTES_MAX {
             return Ok(true);
         }
         let segments = divide(unsubscribed, subscriptions);

@@ -79,26 +79,21 @@ fn resume(row: &mut SessionRow, is_allowed: impl Fn(&str) -> bool) -> usize {
     count
 }
 
-/// Suspends and resumes the subscriptions of a session according to `rights`. Returns whether any changed.
-pub(super) fn follow_permissions(
-    sessions: &Sessions,
-    client: &str,
-    row: &mut SessionRow,
-    rights: &Rights,
-) -> bool {
+/// Adapts the subscriptions of a session that was just opened to the permissions of its connection. If it returns `true`, the
+/// next save has to write all subscriptions.
+pub fn follow_permissions(client: &str, row: &mut SessionRow, rights: &Rights) -> bool {
     let is_allowed = |filter: &str| rights.may_use_filter(filter);
-    let keeps_backlogs = sessions.keeps_forbidden_messages();
-    let has_suspended = keeps_backlogs && suspend(row, is_allowed);
+    let has_suspended = suspend(row, is_allowed);
     let subscriptions = resume(row, is_allowed);
     if subscriptions > 0 {
         tracing::info!(client, login = row.login, subscriptions, "suspended MQTT subscriptions resume");
     }
     let mut has_new_scope = false;
     for subscription in &mut row.subscriptions {
-        has_new_scope |= keeps_backlogs && subscription.note_unknown_scope();
+        has_new_scope |= subscription.note_unknown_scope();
         has_new_scope |= subscription.note_scope(rights);
     }
-    has_suspended || subscriptions > 0 || (keeps_backlogs && has_new_scope)
+    has_suspended || subscriptions > 0 || has_new_scope
 }
 
 /// The filters of a session that its login may not use now, whether or not its client has connected since the change.

@@ -21,15 +21,12 @@ use fleetline_types::{NodeId, situation};
 use super::rows::SessionRow;
 use crate::rpc::{CallNumber, NUMBERS};
 
-/// The request is the incarnation of the connection's node and the connection's number. The response is an [`Ending`]. Releases up
-/// to 0.4.0 respond with no number.
+/// The request is the incarnation of the connection's node and the connection's number. The response is an [`Ending`].
 type Close = Method<Vec<u64>, Vec<u64>>;
 /// Closes a connection because its client ID has connected again.
 pub(crate) const HAND_OVER: Close = CallNumber::HandOver.method(NUMBERS, NUMBERS);
 /// Closes a connection for an operator.
 pub(crate) const DISCONNECT: Close = CallNumber::Disconnect.method(NUMBERS, NUMBERS);
-/// Reports without closing. Only release 0.4.0 calls this.
-pub(crate) const WILL_STATE: Close = CallNumber::WillState.method(NUMBERS, NUMBERS);
 
 /// How long a node waits for its connection to end.
 const END_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -74,7 +71,7 @@ pub(super) async fn close(cluster: &dyn Cluster, place: &ConnectionPlace, method
     let request = vec![place.incarnation, place.connection];
     Some(match method.call(cluster, node, &request, CALL_TIMEOUT).await.as_deref() {
         Ok(&[will, was_in_use, ..]) => Ending { will, was_in_use: was_in_use != 0 },
-        Ok(_) => Ending { will: 0, was_in_use: true },
+        Ok(_) => Ending::default(),
         Err(error) => {
             tracing::debug!(%node, %error, "a connection can't be closed now");
             Ending::default()
@@ -92,11 +89,6 @@ pub(crate) async fn on_call(connections: &Connections, request: &[u64], signal: 
         retry.wait().await;
     }
     vec![will_of(&link), u64::from(!link.was_ended_by_client())]
-}
-
-/// Handles [`WILL_STATE`].
-pub(crate) fn will_state(connections: &Connections, request: &[u64]) -> Vec<u64> {
-    vec![find(connections, request).map_or(0, |link| will_of(&link))]
 }
 
 fn find(connections: &Connections, request: &[u64]) -> Option<std::sync::Arc<Link>> {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use fleetline_devices::level_limits::DOCUMENT_BYTES_MAX;
 use fleetline_devices::{CertificateProof, ConnectionPlace};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::LeaseState;
@@ -16,14 +15,13 @@ use crate::clients::grant::GrantRow;
 use crate::clients::rows::ClientRow;
 use crate::clients::{Proof, Rights};
 use crate::error::TopicsError;
-use crate::positions::CursorRow;
 use crate::service::{Topics, TopicsOptions};
 use crate::sessions::open::{OpenRequest, Opened};
 use crate::sessions::ownership::Identity;
-use crate::sessions::rows::{Extension, InFlightRow, SESSIONS, SessionRow, SubscriptionRow, WillRow};
-use crate::sessions::save::SPARE_BYTES;
+use crate::sessions::rows::{Extension, SESSIONS, SessionRow, SubscriptionRow, WillRow};
 use crate::sessions::store::Sessions;
 use crate::sessions::subscription_journal::SEGMENT;
+use crate::sessions::suspension::follow_permissions;
 
 const HOME: PartitionId = PartitionId(PartitionId::TOPICS);
 
@@ -64,10 +62,9 @@ fn filters_of(opened: &Opened) -> Vec<String> {
 
 impl World {
     /// A hub with the logins `pump` and `fan`.
-    async fn new(level: u32) -> World {
+    async fn new() -> World {
         let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
         hub.put(PARTITIONS_SETTING, "1".to_owned());
-        hub.release.lock().level = level;
         let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
         let world = World { hub, sessions: topics.opened().unwrap().sessions.clone(), topics };
         for name in ["pump", "fan"] {
@@ -85,9 +82,10 @@ impl World {
         let place = ConnectionPlace { node: 1, incarnation: 1, connection: self.sessions.random_number() };
         let may_subscribe = |filter: &str| filter.starts_with(name);
         self.sessions
-            .open_as(
+            .take(
                 opening,
                 Identity { name, anonymous_from: None, grant: None, may_subscribe: &may_subscribe },
+                None,
                 &place,
                 || true,
             )
@@ -104,14 +102,14 @@ impl World {
 
     async fn open_with_will(&self, rights: &Rights, delay_secs: u32) -> Opened {
         let place = ConnectionPlace { node: 1, incarnation: 1, connection: self.sessions.random_number() };
-        self.sessions.open_with_rights(&with_will("pump", delay_secs), rights, &place, || true).await.unwrap()
+        self.sessions.open(&with_will("pump", delay_secs), rights, &place, || true).await.unwrap()
     }
 
     async fn open_from(&self, address: &str, opening: &OpenRequest) -> Result<Opened, TopicsError> {
         let place = ConnectionPlace { node: 1, incarnation: 1, connection: self.sessions.random_number() };
         let anonymous_from = Some(address.parse().unwrap());
         let identity = Identity { name: "", anonymous_from, grant: None, may_subscribe: &|_| true };
-        self.sessions.open_as(opening, identity, &place, || true).await
+        self.sessions.take(opening, identity, None, &place, || true).await
     }
 
     /// Admits anonymous clients. Only those of 192.0.2.0/24 may publish, to this topic.
@@ -133,7 +131,25 @@ impl World {
     async fn subscribe(&self, opened: &mut Opened, filters: &[String]) -> Result<bool, TopicsError> {
         let row = |filter: &String| SubscriptionRow { filter: filter.clone(), ..SubscriptionRow::default() };
         opened.session.row.subscriptions = filters.iter().map(row).collect();
-        self.sessions.save_changes(&mut opened.session, &mut opened.journal).await
+        self.sessions.save(&mut opened.session, &mut opened.journal).await
+    }
+
+    /// Stores a session as release 0.2.0 did: with the user name of CONNECT, and all subscriptions in its document.
+    async fn put_without_extension(&self, row: SessionRow) {
+        let row = SessionRow { expiry_secs: 60, ended_ms: self.hub.now_ms(), ..row };
+        self.sessions
+            .documents
+            .put(SESSIONS, "pump", 0, &(row, Extension::default()))
+            .await
+            .unwrap()
+            .unwrap();
+    }
+
+    /// Like [`World::put_without_extension`], for a connected client with a will.
+    async fn put_will_without_extension(&self, user_name: &str, delay_secs: u32) {
+        let owner = Some(ConnectionPlace { node: 1, incarnation: 1, connection: 1 });
+        let OpenRequest { login, will, .. } = with_will(user_name, delay_secs);
+        self.put_without_extension(SessionRow { owner, login, will, ..SessionRow::default() }).await;
     }
 
     async fn segments(&self) -> usize {
@@ -147,7 +163,7 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn an_old_connection_changes_no_subscriptions() {
-    let world = World::new(3).await;
+    let world = World::new().await;
     let mut old = world.come().await;
     let mut new = world.come().await;
     // Both write the first segment, in both orders.
@@ -159,7 +175,7 @@ async fn an_old_connection_changes_no_subscriptions() {
 
 #[tokio::test(start_paused = true)]
 async fn segments_count_only_once_the_session_names_them() {
-    let world = World::new(3).await;
+    let world = World::new().await;
     let mut first = world.come().await;
     world.subscribe(&mut first, &filters("a", 100)).await.unwrap();
     world.hub.asks.next(Fate::done());
@@ -174,7 +190,7 @@ async fn segments_count_only_once_the_session_names_them() {
 
 #[tokio::test(start_paused = true)]
 async fn segments_end_with_their_session() {
-    let world = World::new(3).await;
+    let world = World::new().await;
     for end in ["clean start", "expiry", "disconnect", "operator", "removed login", "crash"] {
         let mut opened = world.come().await;
         world.subscribe(&mut opened, &filters("a", 4000)).await.unwrap();
@@ -183,13 +199,13 @@ async fn segments_end_with_their_session() {
         match end {
             "clean start" => drop(world.open("pump", &OpenRequest { fresh: true, ..opening("pump") }).await),
             "expiry" => {
-                world.sessions.close_with(opened.session, opened.journal).await;
+                world.sessions.close(opened.session, opened.journal).await;
                 world.hub.advance(60_000);
                 world.sessions.try_to_settle(world.sessions.find("pump").await.unwrap().unwrap()).await;
             }
             "disconnect" => {
                 opened.session.row.expiry_secs = 0;
-                world.sessions.close_with(opened.session, opened.journal).await;
+                world.sessions.close(opened.session, opened.journal).await;
             }
             "operator" => assert!(world.sessions.delete("pump").await.unwrap()),
             "removed login" => world.sessions.delete_all_of("pump").await.unwrap(),
@@ -203,16 +219,12 @@ async fn segments_end_with_their_session() {
     }
 }
 
-/// Level 2 writes what 0.2.0 wrote: the user name, and all subscriptions in the session's document.
 #[tokio::test(start_paused = true)]
-async fn a_session_of_an_earlier_release_gets_its_owner_back() {
-    let world = World::new(2).await;
-    let mut opened = world.open("pump", &opening("")).await.unwrap();
-    world.subscribe(&mut opened, &filters("pump", 500)).await.unwrap();
-    let stored = world.sessions.find("pump").await.unwrap().unwrap();
-    assert_eq!((stored.row.login.as_str(), stored.row.subscriptions.len()), ("", 500));
-    assert_eq!(stored.extension, Extension::default());
-    world.hub.release.lock().level = 3;
+async fn a_session_without_an_identity_gets_its_owner_back() {
+    let world = World::new().await;
+    let row = |filter| SubscriptionRow { filter, ..SubscriptionRow::default() };
+    let subscriptions = filters("pump", 500).into_iter().map(row).collect();
+    world.put_without_extension(SessionRow { subscriptions, ..SessionRow::default() }).await;
     assert!(matches!(world.open("fan", &opening("")).await, Err(TopicsError::OtherLogin)));
     let opened = world.open("pump", &opening("")).await.unwrap();
     assert_eq!((opened.present, filters_of(&opened)), (true, filters("pump", 500)));
@@ -221,7 +233,7 @@ async fn a_session_of_an_earlier_release_gets_its_owner_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_session_belongs_to_the_authenticated_client() {
-    let world = World::new(3).await;
+    let world = World::new().await;
     let comes =
         async |name, user_name| world.open(name, &opening(user_name)).await.ok().map(|opened| opened.present);
     assert_eq!([comes("", "made up").await, comes("", "").await], [Some(false), Some(true)]);
@@ -243,17 +255,21 @@ async fn no_will_follows_a_revocation() {
     for (login, wills) in
         [(Some(publisher()), 1), (Some(ClientRow::default()), 0), (Some(disabled), 0), (None, 0)]
     {
-        // Level 2 can't tell a deleted client from a made-up user name. There, deleting a client deletes its sessions.
-        let levels = if login.is_some() { 2..4 } else { 3..4 };
-        for (level, delay_secs) in levels.flat_map(|level| [(level, 0), (level, 5)]) {
-            let world = World::new(level).await;
+        for delay_secs in [0, 5] {
+            let world = World::new().await;
             let opened = world.open("pump", &with_will("pump", delay_secs)).await.unwrap();
             world.put("pump", login.clone()).await;
-            if let Some((_, version)) = world.sessions.close_with(opened.session, opened.journal).await {
+            if let Some((_, version)) = world.sessions.close(opened.session, opened.journal).await {
                 world.sessions.settle_if("pump", version).await;
             }
-            assert_eq!(world.wills(), wills, "{login:?}, level {level}, delay {delay_secs}");
+            assert_eq!(world.wills(), wills, "{login:?}, delay {delay_secs}");
         }
+        // In a session without an identity, a deleted client looks like a user name that an anonymous client made up.
+        let world = World::new().await;
+        world.put_will_without_extension("pump", 0).await;
+        world.put("pump", login.clone()).await;
+        assert!(world.sessions.settle(world.sessions.find("pump").await.unwrap().unwrap()).await.unwrap());
+        assert_eq!(world.wills(), if login.is_some() { wills } else { 1 }, "{login:?}");
     }
 }
 
@@ -262,15 +278,13 @@ async fn new_credentials_discard_a_stored_will() {
     let new_password = ClientRow { password: "new".to_owned(), ..publisher() };
     let new_certificate = ClientRow { thumbprints: vec!["AB".to_owned()], ..publisher() };
     let new_rules = ClientRow { publish: vec!["#".to_owned()], ..publisher() };
-    // Level 3 stores no digest.
-    let cases = [(4, &new_password, 0), (4, &new_certificate, 0), (4, &new_rules, 1), (3, &new_password, 1)];
-    for (level, changed, wills) in cases {
+    for (changed, wills) in [(&new_password, 0), (&new_certificate, 0), (&new_rules, 1)] {
         for end in ["delay", "lost node", "takeover"] {
-            let world = World::new(level).await;
+            let world = World::new().await;
             let delay_secs = if end == "delay" { 5 } else { 0 };
             let opened = world.open_with_will(&world.log_in().await, delay_secs).await;
             if end == "delay" {
-                world.sessions.close_with(opened.session, opened.journal).await.unwrap();
+                world.sessions.close(opened.session, opened.journal).await.unwrap();
             }
             world.put("pump", Some(changed.clone())).await;
             if end != "takeover" {
@@ -278,17 +292,43 @@ async fn new_credentials_discard_a_stored_will() {
                 assert!(world.sessions.settle(stored).await.unwrap());
             }
             let next = world.open_with_will(&world.log_in().await, 0).await;
-            assert_eq!(world.wills(), wills, "{changed:?}, level {level}, {end}");
-            world.sessions.close_with(next.session, next.journal).await;
-            assert_eq!(world.wills(), wills + 1, "the next will: {changed:?}, level {level}, {end}");
+            assert_eq!(world.wills(), wills, "{changed:?}, {end}");
+            world.sessions.close(next.session, next.journal).await;
+            assert_eq!(world.wills(), wills + 1, "the next will: {changed:?}, {end}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_will_that_was_stored_without_a_digest_outlasts_new_credentials() {
+    let world = World::new().await;
+    world.put_will_without_extension("pump", 0).await;
+    world.put("pump", Some(ClientRow { password: "new".to_owned(), ..publisher() })).await;
+    assert!(world.sessions.settle(world.sessions.find("pump").await.unwrap().unwrap()).await.unwrap());
+    assert_eq!(world.wills(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subscription_without_scopes_counts_as_formerly_permitted() {
+    let world = World::new().await;
+    world.put("pump", Some(ClientRow { subscribe: vec!["site/1/#".to_owned()], ..publisher() })).await;
+    let wide = SubscriptionRow { filter: "site/#".to_owned(), qos: 1, ..SubscriptionRow::default() };
+    let row =
+        SessionRow { login: "pump".to_owned(), subscriptions: vec![wide.clone()], ..SessionRow::default() };
+    world.put_without_extension(row).await;
+    let rights = world.log_in().await;
+    let Opened { mut session, present, .. } = world.open_with_will(&rights, 0).await;
+    assert!(present && follow_permissions("pump", &mut session.row, &rights));
+    assert!(session.row.subscriptions[0].was_permitted("site/2/valve"));
+
+    let mut new = wide;
+    assert!(new.note_scope(&rights) && !new.was_permitted("site/2/valve"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn credentials_that_change_between_login_and_opening_discard_the_will() {
     for takes_over in [false, true] {
-        let world = World::new(4).await;
+        let world = World::new().await;
         let outdated = world.log_in().await;
         world.put("pump", Some(ClientRow { password: "new".to_owned(), ..publisher() })).await;
         if takes_over {
@@ -303,13 +343,13 @@ async fn credentials_that_change_between_login_and_opening_discard_the_will() {
 
 #[tokio::test(start_paused = true)]
 async fn another_login_does_not_inherit_the_will_of_an_expired_session() {
-    let world = World::new(4).await;
+    let world = World::new().await;
     world.put("fan", Some(ClientRow { publish: Vec::new(), ..publisher() })).await;
     let Opened { mut session, mut journal, .. } = world.open_with_will(&world.log_in().await, 0).await;
     session.row.owner = None;
     session.row.expiry_secs = 0;
     session.row.falls_due(session.version, |_| true);
-    assert!(world.sessions.save_changes(&mut session, &mut journal).await.unwrap());
+    assert!(world.sessions.save(&mut session, &mut journal).await.unwrap());
 
     world.fail_next_will();
     assert!(world.open("fan", &opening("fan")).await.is_err());
@@ -320,7 +360,7 @@ async fn another_login_does_not_inherit_the_will_of_an_expired_session() {
 
 #[tokio::test(start_paused = true)]
 async fn the_revocation_of_a_will_is_saved_after_a_long_outage() {
-    let world = World::new(4).await;
+    let world = World::new().await;
     let Opened { session, journal, .. } = world.open_with_will(&world.log_in().await, 0).await;
     *world.hub.asks.failing.lock() = Some(HubError::Unavailable("the partition".to_owned()));
     tokio::join!(world.sessions.close_without_will(session, journal), async {
@@ -334,7 +374,7 @@ async fn the_revocation_of_a_will_is_saved_after_a_long_outage() {
 #[tokio::test(start_paused = true)]
 async fn a_will_is_withdrawn_after_a_save_with_an_unknown_outcome() {
     for (expiry_secs, is_taken_over) in [(60, false), (0, false), (60, true), (0, true)] {
-        let world = World::new(4).await;
+        let world = World::new().await;
         let mut opened = world.open_with_will(&world.log_in().await, 5).await;
         // The save is applied, but the connection doesn't learn the new version.
         let version = opened.session.version;
@@ -356,7 +396,7 @@ async fn a_will_is_withdrawn_after_a_save_with_an_unknown_outcome() {
 #[tokio::test(start_paused = true)]
 async fn a_login_does_not_inherit_an_anonymous_will() {
     for (is_permitted, delay_secs) in [(true, 0), (true, 5), (false, 0), (false, 5)] {
-        let world = World::new(4).await;
+        let world = World::new().await;
         world.allow_anonymous("status");
         world.open_from("192.0.2.1", &with_will("", delay_secs)).await.unwrap();
         world.fail_next_will();
@@ -375,23 +415,22 @@ async fn a_login_does_not_inherit_an_anonymous_will() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_login_does_not_inherit_a_will_from_below_level_3() {
-    for (level, user_name) in [(2, ""), (2, "made up"), (4, ""), (4, "made up")] {
-        let world = World::new(2).await;
+async fn a_login_does_not_inherit_the_will_of_a_session_without_an_identity() {
+    for user_name in ["", "made up"] {
+        let world = World::new().await;
         world.put("fan", Some(ClientRow::default())).await;
-        world.open("", &with_will(user_name, 0)).await.unwrap();
-        world.hub.release.lock().level = level;
+        world.put_will_without_extension(user_name, 0).await;
         world.fail_next_will();
         assert!(world.open("fan", &opening("fan")).await.is_err());
         assert_eq!(world.wills(), 0);
         world.sessions.try_to_settle(world.sessions.find("pump").await.unwrap().unwrap()).await;
-        assert_eq!(world.wills(), 1, "level {level}, {user_name:?}");
+        assert_eq!(world.wills(), 1, "{user_name:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_session_resumes_from_another_address_after_its_will() {
-    let world = World::new(4).await;
+    let world = World::new().await;
     world.allow_anonymous("status");
     world.open_from("192.0.2.1", &with_will("", 0)).await.unwrap();
     world.fail_next_will();
@@ -403,7 +442,7 @@ async fn a_session_resumes_from_another_address_after_its_will() {
 
 #[tokio::test(start_paused = true)]
 async fn a_due_will_waits_for_confirmed_settings() {
-    let world = World::new(3).await;
+    let world = World::new().await;
     let node = world.hub.node(1);
     node.set_lease(LeaseState::Lost);
     let sessions = Sessions { devices: node, ..world.sessions.clone() };
@@ -416,7 +455,7 @@ async fn a_due_will_waits_for_confirmed_settings() {
 /// `pump` may publish its will only as a member of a group, and `fan` by its own permissions.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_has_missed_the_first_group_decides_on_no_will() {
-    let world = World::new(3).await;
+    let world = World::new().await;
     world.put("pump", Some(ClientRow::default())).await;
     let node = world.hub.node(1);
     node.fall_behind();
@@ -438,37 +477,27 @@ async fn a_node_that_has_missed_the_first_group_decides_on_no_will() {
 /// The connection isn't notified of the deletion, as on a frozen node.
 #[tokio::test(start_paused = true)]
 async fn a_deleted_session_leaves_no_will_and_does_not_return() {
-    let world = World::new(3).await;
+    let world = World::new().await;
     let opened = world.open("pump", &with_will("pump", 0)).await.unwrap();
     world.sessions.delete_all_of("pump").await.unwrap();
-    world.sessions.close_with(opened.session, opened.journal).await;
+    world.sessions.close(opened.session, opened.journal).await;
     assert_eq!(world.wills(), 0);
     assert!(world.sessions.find("pump").await.unwrap().is_none());
 }
 
-#[test]
-fn a_row_that_is_too_large_goes_back_to_its_open_messages() {
-    let open =
-        |offset, may_repeat| InFlightRow { partition: 1, offset, may_repeat, ..InFlightRow::default() };
-    let mut row = SessionRow {
-        login: "x".repeat(DOCUMENT_BYTES_MAX - SPARE_BYTES),
-        cursors: vec![CursorRow { partition: 1, next: 9, done: Vec::new() }],
-        open: vec![open(3, false), open(5, true), open(7, true)],
-        ..SessionRow::default()
-    };
-    row.fit();
-    assert_eq!((row.cursors[0].next, row.open), (5, vec![open(3, false)]));
-}
-
 #[tokio::test(start_paused = true)]
 async fn stored_clients_and_clients_of_the_service_keep_their_sessions_apart() {
-    let world = &World::new(4).await;
+    let world = &World::new().await;
     world.hub.put("mqtt-auth-service", r#"{"url":"http://auth.test/"}"#);
     let by_service = |name: &'static str| async move {
         let place = ConnectionPlace { node: 1, incarnation: 1, connection: world.sessions.random_number() };
         let grant = GrantRow::default();
         let identity = Identity { name, anonymous_from: None, grant: Some(&grant), may_subscribe: &|_| true };
-        world.sessions.open_as(&opening(name), identity, &place, || true).await.map(|opened| opened.present)
+        world
+            .sessions
+            .take(&opening(name), identity, None, &place, || true)
+            .await
+            .map(|opened| opened.present)
     };
     assert!(!by_service("ann").await.unwrap());
     world.sessions.delete_of_removed_logins(HOME).await.unwrap();

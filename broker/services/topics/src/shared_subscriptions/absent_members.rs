@@ -33,7 +33,7 @@ pub(super) async fn has_ended(sessions: &Sessions, client: &str, session: u64, n
 async fn is_member(sessions: &Sessions, member: MemberRow, now_ms: u64) -> bool {
     let is_in_time = member.until_ms > now_ms;
     if member.session == 0 {
-        // An earlier release has written the member.
+        // The member stands for displaced members, or was stored below feature level 3.
         return is_in_time;
     }
     // The last call of a session that has just ended may still return messages to the share.

@@ -35,7 +35,6 @@ const TAKEN_BYTES: usize = 256 << 10;
 const BOUND_MAX: usize = 128;
 /// When all members together have this many bound messages, each gets only [`BOUND_MIN`]. The share's document names all of them.
 const ALL_BOUND_MAX: usize = 1024;
-/// This is also the limit before feature level 3, where the documents of shares and sessions must stay small.
 const BOUND_MIN: usize = 16;
 /// The most finished messages that a cursor lists after an unfinished message. Beyond that, the unfinished messages are
 /// listed instead.
@@ -110,8 +109,6 @@ pub(crate) struct Progress {
 #[derive(Default)]
 pub(crate) struct Dispatcher {
     pub(crate) mode: ShareMode,
-    /// Enables parked topics, whose messages an earlier release would skip, and [`BOUND_MAX`].
-    pub(crate) has_session_state: bool,
     parked: Parked,
     /// Before these offsets, an earlier coordinator has dispatched messages whose topics this coordinator doesn't know.
     inherited: BTreeMap<PartitionId, Offset>,
@@ -212,11 +209,7 @@ impl Dispatcher {
     fn member_limits(&self) -> MemberLimits {
         MemberLimits {
             held: if self.in_flight.len() < IN_FLIGHT_MAX { HELD_MAX } else { HELD_MIN },
-            bound: if self.has_session_state && self.bound.len() < ALL_BOUND_MAX {
-                BOUND_MAX
-            } else {
-                BOUND_MIN
-            },
+            bound: if self.bound.len() < ALL_BOUND_MAX { BOUND_MAX } else { BOUND_MIN },
         }
     }
 
@@ -525,7 +518,7 @@ impl Dispatcher {
         }
         let fill_queue = blocked.len() >= QUEUE_MAX
             || blocked.iter().map(SharedMessage::size).sum::<usize>() >= QUEUE_BYTES;
-        let parks = fill_queue && self.has_session_state && !mutant("a slow member stops its whole share");
+        let parks = fill_queue && !mutant("a slow member stops its whole share");
         let topics = parks.then(|| blocked.iter().map(SharedMessage::topic).collect());
         blocked.into_iter().rev().for_each(|next| self.queue.push_front(next));
         if let Some(topics) = topics {

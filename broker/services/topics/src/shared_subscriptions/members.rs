@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_settings::definitions::mqtt::MQTT;
-use fleetline_types::Feature;
 use fleetline_types::cause::Cause;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -68,7 +67,6 @@ pub(super) fn full() -> String {
 impl ShareState {
     pub(super) fn follow_settings(&mut self, devices: &dyn DeviceHub) {
         self.dispatcher.mode = devices.settings().get(&MQTT).shared_subscriptions;
-        self.dispatcher.has_session_state = devices.supports(Feature::MqttSessionState);
     }
 
     /// Whether this client is or can become a member. In a full share, the absent member whose session ends first becomes part of
@@ -208,7 +206,7 @@ impl ShareState {
                 if bound.is_empty() { ((0, 0), 0) } else { (member.newest, member.joined) };
             let client = client.clone();
             let until_ms = member.until_ms;
-            let session = if self.dispatcher.has_session_state { member.session } else { 0 };
+            let session = member.session;
             row.members.push(MemberRow { client, until_ms, bound, number, subscription, joined, session });
         }
         row

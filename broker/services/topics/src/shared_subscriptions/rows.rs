@@ -85,7 +85,7 @@ pub(crate) struct ShareRow {
     /// The unfinished messages before the cursors.
     #[prost(message, repeated, tag = "3")]
     pub(crate) open: Vec<PositionRow>,
-    /// Topics whose messages aren't done from an offset on, although they lie before the cursor. From feature level 3.
+    /// Topics whose messages aren't done from an offset on, although they lie before the cursor.
     #[prost(message, repeated, tag = "4")]
     pub(crate) parked: Vec<ParkedRow>,
 }
@@ -116,7 +116,7 @@ pub(crate) struct MemberRow {
     pub(crate) subscription: u32,
     #[prost(uint64, tag = "6")]
     pub(crate) joined: u64,
-    /// As in [`ShareCall::session`]. From feature level 3.
+    /// As in [`ShareCall::session`]. It is 0 if the member was stored below feature level 3.
     #[prost(fixed64, tag = "7")]
     pub(crate) session: u64,
 }

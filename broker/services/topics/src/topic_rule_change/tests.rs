@@ -8,19 +8,18 @@ use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_topics::message::Outgoing;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_types::Feature;
 
 use super::*;
+use crate::clients::Rights;
 use crate::delivery::tail::Subscriber;
 use crate::service::{Topics, TopicsOptions};
-use crate::sessions::open::OpenRequest;
+use crate::sessions::open::{OpenRequest, Opened};
 use crate::sessions::rows::{SubscriptionRow, WillRow};
 
 fn cluster() -> (Arc<MemoryHub>, [Arc<Topics>; 2]) {
     let hub =
         MemoryHub::new(MemoryOptions { partitions: 1, topics: 4, nodes: 2, ..MemoryOptions::default() });
     hub.put(PARTITIONS_SETTING, "4".to_owned());
-    hub.release.lock().level = Feature::TopicRules.level();
     let nodes = [1, 2].map(|node| Topics::new(hub.node(node), Connections::new(1), TopicsOptions::default()));
     (hub, nodes)
 }
@@ -86,16 +85,16 @@ async fn whatever_depends_on_the_old_placement_is_named() {
     let will = Outgoing { topic: "acme/plant1/dev7", ..Outgoing::default() }.batch(TimestampMs(1)).unwrap();
     let will = Some(WillRow { batch: will, ..WillRow::default() });
     let opening = OpenRequest { client: "pump".to_owned(), expiry_secs: 60, will, ..OpenRequest::default() };
-    let (mut session, _) =
-        broker.sessions.open(&opening, &ConnectionPlace::default(), || true).await.unwrap();
+    let Opened { mut session, mut journal, .. } =
+        broker.sessions.open(&opening, &Rights::all(), &ConnectionPlace::default(), || true).await.unwrap();
     assert_refused(&one, true, "\"pump\" has a will").await;
     session.row.will = None;
     session.row.subscriptions =
         vec![SubscriptionRow { filter: "acme/plant1/#".to_owned(), ..Default::default() }];
-    broker.sessions.save(&mut session).await.unwrap();
+    broker.sessions.save(&mut session, &mut journal).await.unwrap();
     assert_refused(&one, true, "the session of \"pump\"").await;
     session.row.subscriptions.clear();
-    broker.sessions.save(&mut session).await.unwrap();
+    broker.sessions.save(&mut session, &mut journal).await.unwrap();
 
     publish(&one, b"21", true).await.unwrap();
     assert_refused(&one, true, "stop its publishers").await;
@@ -108,9 +107,6 @@ async fn whatever_depends_on_the_old_placement_is_named() {
     hub.link(1, 2, false);
     assert_refused(&one, true, "node 2 doesn't").await;
     hub.link(1, 2, true);
-    hub.release.lock().level = Feature::TopicRules.level() - 1;
-    assert_refused(&one, true, "feature level").await;
-    hub.release.lock().level = Feature::TopicRules.level();
     one.change_rule(plant(Some(3)), true).await.unwrap();
 }
 

@@ -27,7 +27,7 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 
-/// The setting that holds the topic rules. It is written from feature level 3 on, by a rule change and by a restore.
+/// The setting that holds the topic rules. A rule change and a restore write it.
 pub const SETTING: &str = "topic-placement";
 /// A change that hasn't ended after this time is cancelled: the node that began it is probably gone.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);

@@ -165,7 +165,7 @@ impl Qos2Writer {
         self.queued_bytes -= next_batch.bytes;
         let batch = next_batch.builder.finish(Producer::default(), Compression::None);
         let (published, names): (Vec<PacketId>, Vec<String>) = next_batch.names.into_iter().unzip();
-        // Before feature level 3, a partition ignores the names of an entry with more changes. One change is the fence.
+        // An entry has at most as many changes as a bulk. One change is the fence.
         let release_count = queue.released.len().min(NAMES_MAX).min(BULK_MAX - 1 - names.len());
         let (released, released_names): (Vec<PacketId>, Vec<String>) =
             queue.released.drain(..release_count).unzip();

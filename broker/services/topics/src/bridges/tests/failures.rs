@@ -239,9 +239,9 @@ async fn a_message_of_the_log_is_late_after_a_later_waiting_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_message_is_retried_until_the_feature_level_allows_dead_letters() {
+async fn a_refused_message_is_parked_while_other_topics_continue() {
     for (is_too_large, is_in_log) in [(false, true), (true, true), (true, false)] {
-        let mut world = World::at_level(Feature::BridgeFilters.level()).await;
+        let mut world = World::new().await;
         if is_too_large {
             world.remote.broker_limits = Some(RemoteLimits { bytes_max: 100, ..RemoteLimits::DEFAULT });
         } else {
@@ -254,9 +254,6 @@ async fn a_refused_message_is_retried_until_the_feature_level_allows_dead_letter
         world.configure(&["#"], &[]).await;
         world.publish("meter", "1", false).await;
         let mut received = world.run().await;
-        assert_eq!((world.parked().await, world.issues()), (0, vec!["endpoint-failing".to_owned()]));
-
-        world.hub.raise_level(Feature::WaitingSenders.level());
         world.publish("meter", "2", false).await;
         received.extend(world.run().await);
         received.sort();

@@ -3,6 +3,7 @@
 use fleetline_topics::message::property;
 
 use super::super::context::importing_client;
+use super::super::cursors::CURSORS;
 use super::*;
 
 impl World {
@@ -244,13 +245,17 @@ async fn a_bridge_that_has_started_again_still_protects_recent_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_stored_summary_the_recent_changes_of_the_hub_win() {
-    let mut world = World::at_level(Feature::BridgeState.level()).await;
+    let mut world = World::new().await;
     world.configure(&["#"], &["#"]).await;
     world.publish("lamp", "on", true).await;
     world.connect().await;
     sleep(Duration::from_secs(60 * 60)).await;
     world.publish("valve", "closed", true).await;
     world.connect().await;
+    let (node, partition) = (world.hub.node(1), PartitionId::of_topics(0));
+    let mut cursor = CURSORS.get(&*node, partition, NAME).await.unwrap().value.unwrap();
+    assert!(cursor.replaced.take().is_some());
+    CURSORS.upsert(&*node, partition, NAME, &cursor).await.unwrap();
     world.remote.retain("lamp", "off");
     world.remote.retain("valve", "open");
     world.connect().await;

@@ -21,14 +21,6 @@ const GRANT_BYTES_MAX: usize = 128 << 10;
 /// A later `expire_at` is in milliseconds, and would never pass.
 const EXPIRES_SECS_MAX: u64 = 1_000_000_000_000;
 
-/// What the conditions of rules are evaluated for.
-#[derive(Clone, Copy)]
-pub(super) struct Login<'a> {
-    pub(super) credentials: &'a Credentials,
-    /// The feature level lets a session store conditions on QoS and the retain flag.
-    pub(super) stores_cases: bool,
-}
-
 /// The decision of the service.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
@@ -50,7 +42,7 @@ pub(super) struct Allowed {
 }
 
 /// The decision in a response. An error means that the service has made none.
-pub(super) fn decision(status: StatusCode, body: &[u8], login: Login<'_>) -> Result<Decision, String> {
+pub(super) fn decision(status: StatusCode, body: &[u8], client: &Credentials) -> Result<Decision, String> {
     match status.as_u16() {
         200 => {}
         204 => return Ok(Decision::Allow(Allowed::default())),
@@ -60,13 +52,13 @@ pub(super) fn decision(status: StatusCode, body: &[u8], login: Login<'_>) -> Res
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     match response["result"].as_str() {
-        Some("allow") => allowed(&response, login).map(Decision::Allow),
+        Some("allow") => allowed(&response, client).map(Decision::Allow),
         Some("deny" | "ignore") => Ok(Decision::Deny),
         _ => Err("the response is not a JSON object whose result is allow, deny or ignore".to_owned()),
     }
 }
 
-fn allowed(response: &Value, login: Login<'_>) -> Result<Allowed, String> {
+fn allowed(response: &Value, client: &Credentials) -> Result<Allowed, String> {
     let mut allowed = Allowed::default();
     if !response["expire_at"].is_null() {
         let expires_secs = response["expire_at"].as_u64().filter(|secs| *secs <= EXPIRES_SECS_MAX);
@@ -87,7 +79,9 @@ fn allowed(response: &Value, login: Login<'_>) -> Result<Allowed, String> {
             allowed.add("subscribe", "$SYS/#", true, ALL_CASES, attributes)?;
         }
         Value::Null => {}
-        Value::Array(rules) => rules.iter().try_for_each(|rule| allowed.add_rule(rule, attributes, login))?,
+        Value::Array(rules) => {
+            rules.iter().try_for_each(|rule| allowed.add_rule(rule, attributes, client))?
+        }
         Value::Object(lists) => allowed.add_lists(lists, attributes)?,
         _ => return Err("acl is neither a list nor an object".to_owned()),
     }
@@ -110,7 +104,7 @@ impl Allowed {
         Ok(())
     }
 
-    fn add_rule(&mut self, rule: &Value, attributes: &Value, login: Login<'_>) -> Result<(), String> {
+    fn add_rule(&mut self, rule: &Value, attributes: &Value, client: &Credentials) -> Result<(), String> {
         let allows = match rule["permission"].as_str() {
             Some("allow") => true,
             Some("deny") => false,
@@ -120,7 +114,7 @@ impl Allowed {
         for (name, value) in rule.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
             self.uses_address |= name == "ipaddr";
             self.uses_client_id |= name.starts_with("clientid");
-            match cases_of(name, value, login) {
+            match cases_of(name, value, client) {
                 Some(met) => cases &= met,
                 None if allows => {
                     self.skipped_rules += 1;
@@ -174,9 +168,7 @@ impl Allowed {
 }
 
 /// The cases in which a field lets its rule apply. `None` if it is a condition that the hub can't evaluate.
-fn cases_of(name: &str, value: &Value, login: Login<'_>) -> Option<u32> {
-    let client = login.credentials;
-    let storable = |cases: &u32| login.stores_cases || *cases == ALL_CASES;
+fn cases_of(name: &str, value: &Value, client: &Credentials) -> Option<u32> {
     // EMQX's regular expressions work on bytes, and their `$` also matches before a final line break.
     let is_match = |text: &str| {
         let is_plain = text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
@@ -185,8 +177,8 @@ fn cases_of(name: &str, value: &Value, login: Login<'_>) -> Option<u32> {
     // EMQX ignores these two columns of a database row. But a rule that names another client is probably not for this one.
     let names = |own: &str| (value == own || value == "").then_some(true);
     let is_met = match name {
-        "qos" => return qos_cases(value).filter(storable),
-        "retain" => return retain_cases(value).filter(storable),
+        "qos" => return qos_cases(value),
+        "retain" => return retain_cases(value),
         "ipaddr" => mask_contains(value.as_str()?, client.address)?,
         "username_re" => is_match(&client.name)?,
         "clientid_re" => is_match(&client.client_id)?,
@@ -257,7 +249,7 @@ mod tests {
     use crate::clients::auth_service::tests::credentials;
 
     fn decision(status: StatusCode, body: &[u8]) -> Result<Decision, String> {
-        super::decision(status, body, Login { credentials: &credentials(""), stores_cases: true })
+        super::decision(status, body, &credentials(""))
     }
 
     fn of(response: &Value) -> Result<Decision, String> {
@@ -313,11 +305,10 @@ mod tests {
     }
 
     /// The cases in which an allow rule and a deny rule with this field apply to publishing.
-    fn applying(name: &str, value: &Value, stores_cases: bool) -> [u32; 2] {
+    fn applying(name: &str, value: &Value) -> [u32; 2] {
         ["allow", "deny"].map(|permission| {
             let rule = json!({ "permission": permission, "action": "all", "topic": "t", name: value });
-            let login = Login { credentials: &credentials(""), stores_cases };
-            let found = allowed(&json!({ "acl": [rule] }), login).unwrap().grant;
+            let found = allowed(&json!({ "acl": [rule] }), &credentials("")).unwrap().grant;
             found.publish.first().map_or(0, |rule| ALL_CASES & !rule.except)
         })
     }
@@ -341,17 +332,14 @@ mod tests {
             ("zone", Value::Null, ALL_CASES),
         ];
         for (name, value, cases) in rows {
-            assert_eq!(applying(name, &value, true), [cases; 2], "{name} {value}");
-            // A node of release 0.4.0 would apply a stored rule in all cases.
-            let before = if cases == 0 || cases == ALL_CASES { [cases; 2] } else { [0, ALL_CASES] };
-            assert_eq!(applying(name, &value, false), before, "{name} {value}");
+            assert_eq!(applying(name, &value), [cases; 2], "{name} {value}");
         }
         let unknown = json!({
             "qos": [], "retain": "yes", "ipaddr": "office", "username_re": "(?=a)", "clientid": "other",
             "zone": "a", "listener": "tcp:default", "listener_re": ".*",
         });
         for (name, value) in unknown.as_object().unwrap() {
-            assert_eq!(applying(name, value, true), [0, ALL_CASES], "{name}");
+            assert_eq!(applying(name, value), [0, ALL_CASES], "{name}");
         }
     }
 

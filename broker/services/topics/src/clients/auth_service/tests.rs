@@ -234,16 +234,13 @@ async fn the_cache_does_not_carry_a_condition_to_another_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn conditions_on_qos_need_their_feature_level() {
+async fn a_rule_can_depend_on_the_qos() {
     let world = World::new();
     world.configure(json!({ "cacheSeconds": 0 }));
     let rule = json!({ "permission": "allow", "action": "publish", "topic": "t", "qos": [0, 1] });
     world.respond(Some(json!({ "result": "allow", "acl": [rule] })));
-    for (level, expected) in [(4, [false; 3]), (5, [true, true, false])] {
-        world.hub.raise_level(level);
-        let rights = world.clients().login_by_service(credentials("right")).await.unwrap().unwrap();
-        assert_eq!([0, 1, 2].map(|qos| rights.may_publish_with("t", qos, false)), expected);
-    }
+    let rights = world.clients().login_by_service(credentials("right")).await.unwrap().unwrap();
+    assert_eq!([0, 1, 2].map(|qos| rights.may_publish_with("t", qos, false)), [true, true, false]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -131,24 +131,22 @@ fn bound_messages_wait_for_their_member() {
 /// A member at its limit gets the next message as soon as it has finished one.
 #[test]
 fn bound_messages_of_a_member_are_limited() {
-    for (has_session_state, limit) in [(false, BOUND_MIN), (true, BOUND_MAX)] {
-        let mut share = Dispatcher { has_session_state, ..Dispatcher::default() };
-        (0..=limit as u64).for_each(|offset| share.push(message_at("a", offset)));
-        let has = at(&fetch_qos2(&mut share, "one", &[]));
-        assert_eq!(has.len(), limit);
-        let mut receiver = share.ask(&Fetch { client: "one", room: 9, is_once: true, has });
-        share.distribute();
-        assert_eq!(offsets(&mut receiver), [0; 0]);
-        share.done(at(&[0]).into_iter());
-        share.distribute();
-        assert_eq!(offsets(&mut receiver), [limit as u64]);
-    }
+    let mut share = Dispatcher::default();
+    (0..=BOUND_MAX as u64).for_each(|offset| share.push(message_at("a", offset)));
+    let has = at(&fetch_qos2(&mut share, "one", &[]));
+    assert_eq!(has.len(), BOUND_MAX);
+    let mut receiver = share.ask(&Fetch { client: "one", room: 9, is_once: true, has });
+    share.distribute();
+    assert_eq!(offsets(&mut receiver), [0; 0]);
+    share.done(at(&[0]).into_iter());
+    share.distribute();
+    assert_eq!(offsets(&mut receiver), [BOUND_MAX as u64]);
 }
 
 /// Absent members keep their bound messages. They neither fill the share's document nor stop new members.
 #[test]
 fn bound_messages_of_all_members_are_limited() {
-    let mut share = Dispatcher { has_session_state: true, ..Dispatcher::default() };
+    let mut share = Dispatcher::default();
     (0..2000).for_each(|offset| share.push(message_at("a", offset)));
     let full = ALL_BOUND_MAX / BOUND_MAX;
     for number in 0..full + 3 {
@@ -218,7 +216,7 @@ impl Coordinator {
     const PAGE: usize = 300;
 
     fn new(log: Vec<SharedMessage>) -> Coordinator {
-        let mut share = Dispatcher { has_session_state: true, ..Dispatcher::default() };
+        let mut share = Dispatcher::default();
         share.resume(P, Offset(0), &[]);
         Coordinator { share, log, position: 0 }
     }
@@ -254,7 +252,7 @@ impl Coordinator {
     /// Another node resumes from the share's document.
     fn fail_over(&mut self) {
         let Progress { next, done, open } = self.share.progress(P, Offset(self.position as u64));
-        let mut share = Dispatcher { has_session_state: true, ..Dispatcher::default() };
+        let mut share = Dispatcher::default();
         share.resume(P, next, &done);
         open.iter().for_each(|offset| share.restore(self.log[*offset as usize].clone(), None));
         self.share.parked().for_each(|(topic, from)| share.restore_parked(topic, from));
