@@ -4,7 +4,6 @@
 //! share the connection limits (`connection_limits`). The number and the duration of TLS handshakes are limited too
 //! (`handshake_limit`), because an unauthenticated peer already costs a task and a TLS state.
 
-mod compat;
 mod connection_limits;
 mod handshake_limit;
 pub(crate) mod proxy_protocol;
@@ -34,11 +33,10 @@ use tokio::task::JoinSet;
 use tokio::task::coop::unconstrained;
 
 use crate::tls;
-pub use compat::{Places, accept, accept_in, accept_movable_quic, accept_quic, accept_quic_in, accept_until};
 pub use connection_limits::ConnectionLimits;
 use connection_limits::Permit;
 use handshake_limit::Handshakes;
-pub use quic::{MQTT_QUIC, accept_quic_until};
+pub use quic::{MQTT_QUIC, accept_quic};
 use reserved_descriptors::is_for_clients;
 pub use reserved_descriptors::keep_from_clients;
 pub use rsa::WaitForRsa;
@@ -94,7 +92,7 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 ///
 /// `limits` are shared with other listeners. `wait_for_rsa` is for a node that makes its RSA certificate when the first client
 /// needs it.
-pub async fn accept_with_rsa<P, T, PF, TF>(
+pub async fn accept<P, T, PF, TF>(
     limits: Arc<ConnectionLimits>,
     wait_for_rsa: Option<WaitForRsa>,
     listening: Listening,

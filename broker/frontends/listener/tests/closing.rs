@@ -2,7 +2,8 @@
 
 use std::io::ErrorKind;
 
-use fleetline_gateway::listen::{Listening, accept_until, bind};
+use fleetline_access::networks::Networks;
+use fleetline_gateway::listen::{ConnectionLimits, Listening, accept, bind};
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -29,7 +30,8 @@ async fn who_has_connected_is_served() {
     let (close, closed) = oneshot::channel::<()>();
     close.send(()).unwrap();
     let closed = async { closed.await.unwrap() };
-    let mut connections = accept_until(listening, listener, closed, echo, |_, _| async {}).await;
+    let limits = ConnectionLimits::new(1000, 1000, Networks::default());
+    let mut connections = accept(limits, None, listening, listener, closed, echo, |_, _| async {}).await;
     assert_eq!(TcpStream::connect(address).await.unwrap_err().kind(), ErrorKind::ConnectionRefused);
     for mut client in clients {
         client.write_all(b"hello").await.unwrap();

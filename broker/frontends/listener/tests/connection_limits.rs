@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use fleetline_access::ip_filter::{Access, IpRule};
-use fleetline_gateway::listen::{ConnectionLimits, HTTP_PLAIN, Listening, Tls, accept_in, bind};
+use fleetline_gateway::listen::{ConnectionLimits, HTTP_PLAIN, Listening, Tls, accept, bind};
 use fleetline_gateway::tls::server_config;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::PeerInfo;
@@ -42,7 +42,7 @@ fn listen(tasks: &mut JoinSet<()>, name: &'static str, limits: &Arc<ConnectionLi
     };
     let limits = limits.clone();
     tasks.spawn(async move {
-        accept_in(limits, listening, listener, pending(), greet, |_, _| async {}).await;
+        accept(limits, None, listening, listener, pending(), greet, |_, _| async {}).await;
     });
     address
 }
@@ -105,7 +105,7 @@ async fn a_denied_unknown_client_gets_only_a_handshake() {
     };
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
-        accept_in(limits, listening, listener, pending(), |_, _| async {}, greet).await;
+        accept(limits, None, listening, listener, pending(), |_, _| async {}, greet).await;
     });
 
     let mut roots = RootCertStore::empty();
@@ -156,7 +156,7 @@ async fn a_backlog_of_tls_connections_is_accepted_eight_at_a_time() {
     }
 
     let mut accepting =
-        Box::pin(accept_in(limits, listening, listener, pending(), |_, _| async {}, |_, _| async {}));
+        Box::pin(accept(limits, None, listening, listener, pending(), |_, _| async {}, |_, _| async {}));
     let runtime = tokio::runtime::Handle::current().metrics();
     let mut accepted = 0;
     poll_fn(|context| {

@@ -175,9 +175,7 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
         Request::GroupList(_) => (Action::UseConsumerGroups, Resource::Hub),
         Request::LocalPartitions
         | Request::Change(_)
-        | Request::ChangeLeaders(_)
         | Request::ReplicationFactor { .. }
-        | Request::DrainNode { .. }
         | Request::RecoverPartitions { .. }
         | Request::SearchAuditLog(_)
         | Request::AccessSetting { .. }
@@ -388,7 +386,10 @@ mod tests {
         assert_eq!(may(&join), [true, false, true, true]);
         assert_eq!(may(&checkpoint("other")), [false, false, true, true]);
         assert_eq!(may(&Request::GroupList(PartitionId(0))), [false, false, true, true]);
-        assert_eq!(may(&Request::Change(ClusterChange::Drain(NodeId(1)))), [false, false, false, true]);
+        assert_eq!(
+            may(&Request::Change(ClusterChange::Drain { node: NodeId(1), fewer_replicas: false })),
+            [false, false, false, true]
+        );
         assert_eq!(all.map(|caller| check_read(caller).is_ok()), [true, false, true, true]);
         assert_eq!(all.map(|caller| check_produce(caller).is_ok()), [false, true, true, true]);
         let nobody = Caller::new(Access::Anonymous);

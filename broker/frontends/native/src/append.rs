@@ -92,7 +92,7 @@ pub(super) async fn run(
                     window.push_back(append(context, partition, sequence, batch));
                 }
                 Ok(None) => reading = false,
-                // Clients up to release 0.3.0 ignore the announced limit. They would resend the batch if the connection closed.
+                // A client that ignores the announced limit would resend the batch if the connection closed.
                 Err(StreamEnd::Protocol(ProtocolError::Frame(FrameError::TooLong { len, .. }))) => {
                     reader.stop(ResetCode::Protocol);
                     reading = false;

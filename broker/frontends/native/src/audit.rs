@@ -2,14 +2,14 @@
 //! groups have none.
 
 use fleetline_native::Request;
-use fleetline_native::model::{ClusterChange, LeaderChange, Report};
+use fleetline_native::model::{ClusterChange, Report};
 
 /// The action and the object of a call, or `None` if it is not audited. The object never contains a secret.
 pub(crate) fn entry(request: &Request) -> Option<(&'static str, String)> {
     let node = |node: &fleetline_types::NodeId| format!("node {}", node.0);
     Some(match request {
         Request::Change(change) => match change {
-            ClusterChange::Drain(id) => ("drain node", node(id)),
+            ClusterChange::Drain { node: id, .. } => ("drain node", node(id)),
             ClusterChange::Undrain(id) => ("undrain node", node(id)),
             ClusterChange::Remove { node: id, .. } => ("remove node", node(id)),
             ClusterChange::Replace { old, new } => {
@@ -18,6 +18,10 @@ pub(crate) fn entry(request: &Request) -> Option<(&'static str, String)> {
             ClusterChange::TransferLeader { partition, to } => {
                 ("transfer leader", format!("partition {} to {}", partition.0, node(to)))
             }
+            ClusterChange::Maintenance { node: id, is_on } => {
+                (if *is_on { "begin maintenance" } else { "end maintenance" }, node(id))
+            }
+            ClusterChange::UnpinLeaders => ("change leaders", "Unpin".to_owned()),
             ClusterChange::Retention { .. } => ("change retention", String::new()),
             ClusterChange::MoveRate(_) => ("change move rate", String::new()),
             ClusterChange::FinishUpgrade => ("finish upgrade", String::new()),
@@ -30,24 +34,17 @@ pub(crate) fn entry(request: &Request) -> Option<(&'static str, String)> {
             ClusterChange::Turn { .. } => return None,
             ClusterChange::RenewAuthority(step) => ("renew authority", format!("{step:?}")),
         },
-        Request::DrainNode { node: id, .. } => ("drain node", node(id)),
         Request::RecoverPartitions { partitions, .. } if partitions.is_empty() => return None,
         Request::RecoverPartitions { lost, .. } => {
             let lost: Vec<String> = lost.iter().map(node).collect();
             ("recover partitions", format!("without {}", lost.join(", ")))
         }
         Request::ReplicationFactor { set, .. } => ("change replication factor", set.as_ref()?.to_string()),
-        Request::ChangeLeaders(LeaderChange::Maintenance { node: id, is_on }) => {
-            (if *is_on { "begin maintenance" } else { "end maintenance" }, node(id))
-        }
-        Request::ChangeLeaders(change) => ("change leaders", format!("{change:?}")),
         Request::CreateJoinToken { .. } => ("make join token", String::new()),
         Request::Join(join) => ("join", join.client_address.clone()),
         Request::Certify(certify) if certify.admin => ("certify administrator", certify.name.clone()),
         Request::Certify(certify) => ("certify client", certify.name.clone()),
-        Request::Report(Report::Audit { .. }) | Request::SearchAuditLog(_) => {
-            ("read audit log", String::new())
-        }
+        Request::SearchAuditLog(_) => ("read audit log", String::new()),
         Request::AccessSetting { set, .. } => ("change setting", set.as_ref().map(|_| "access".to_owned())?),
         Request::Report(Report::ClusterKey) => ("read cluster key", String::new()),
         // All keys are in it.
@@ -112,7 +109,7 @@ mod tests {
             peer_address: String::new(),
             zone: String::new(),
             disk_id: "secret".into(),
-            feature_level: 2,
+            feature_level: fleetline_types::FEATURE_LEVEL,
         };
         let certify =
             CertifyRequest { csr_pem: "secret".into(), name: "c".into(), ..CertifyRequest::default() };

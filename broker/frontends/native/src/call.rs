@@ -7,18 +7,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use fleetline_access::audit::{AuditEvent, Kind, Outcome};
 use fleetline_access::decision::{AuditTrail, Denied};
-use fleetline_hub::stream::Hub;
 use fleetline_native::frame::{Frame, FrameKind, frame_bytes};
-use fleetline_native::model::Report;
-use fleetline_native::{HubError, Reply, Request, proto, stream_catalog};
-use fleetline_types::streams::group_of_start_marker;
+use fleetline_native::{Reply, Request, proto};
 use quinn::{SendStream, StreamId};
 
 use super::context::StreamContext;
 use super::stream::{StreamEnd, error_frame, finish_with};
 use crate::access::{forbidden, operation};
 use crate::audit;
-use crate::group_start::Claim;
 
 /// Answers the call in `first` and ends the stream.
 pub(super) async fn run(
@@ -34,14 +30,12 @@ pub(super) async fn run(
         return finish_with(&mut send, error_frame(&error)).await;
     }
     let name = request.name();
-    let wants_old_reply = context.safeguards.as_ref().is_some_and(|safeguards| safeguards.needs_old_replies)
-        && matches!(request, Request::Report(Report::Streams) | Request::GroupList(_));
     let mut trail = audit_trail(context, &request, send.id());
     let (action, resource) = operation(&request);
     let result = match trail.decide(Ok(context.caller.principal()), action, resource).await {
         Ok(_) => match &context.upstream {
             Some(upstream) => upstream.call(request).await,
-            None => call_here(context, request).await,
+            None => context.shared.hub.call(request).await,
         },
         Err(Denied::Login(_)) => {
             context.shared.meters.forbidden.increment(1);
@@ -54,7 +48,6 @@ pub(super) async fn run(
         trail.details().add(|| format!("serial {}", certified.serial));
     }
     trail.finish(now_ms(), result.as_ref().err().map_or(Outcome::Done, Outcome::of)).await;
-    let result = if wants_old_reply { result.map(for_old_client) } else { result };
     let bytes = match result {
         Ok(reply) => frame_bytes(FrameKind::Answer, &reply.into_wire(), 0),
         Err(error) => {
@@ -71,38 +64,6 @@ fn identify_member(context: &StreamContext, client_name: &mut String) {
         *client_name =
             format!("{client_name} ({} at {})", context.caller.name, context.peer.0.to_canonical());
     }
-}
-
-/// Clients up to release 0.3.0 can't read a catalog that has origins, and would list start markers as groups.
-fn for_old_client(mut reply: Reply) -> Reply {
-    if let Reply::GroupNames(names) = &mut reply {
-        names.retain(|name| group_of_start_marker(name).is_none());
-    }
-    let Reply::Report(report) = &reply else { return reply };
-    let Some(catalog) = stream_catalog::from_report(report) else { return reply };
-    Reply::Report(stream_catalog::to_report(&catalog.without_origins()))
-}
-
-async fn call_here(context: &StreamContext, request: Request) -> Result<Reply, HubError> {
-    let hub = &context.shared.hub;
-    let (Some(safeguards), Request::Claim { partition, group, epoch, .. }) = (&context.safeguards, &request)
-    else {
-        return dispatch(&**hub, request).await;
-    };
-    let claim = Claim { partition: *partition, group: group.clone(), epoch: *epoch };
-    let reply = dispatch(&**hub, request).await?;
-    if matches!(&reply, Reply::Checkpoint(found) if found.next.is_none()) {
-        safeguards.starts.on_first_claim(hub.clone(), claim, context.connection.rtt());
-    }
-    Ok(reply)
-}
-
-/// Runs a request on a hub.
-///
-/// # Errors
-/// As the hub says.
-pub async fn dispatch(hub: &dyn Hub, request: Request) -> Result<Reply, HubError> {
-    hub.call(request).await
 }
 
 fn audit_trail(context: &StreamContext, request: &Request, stream: StreamId) -> AuditTrail {

@@ -13,13 +13,13 @@ use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, VarIn
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::context::{Safeguards, StreamContext, expiry, identify, track};
+use super::context::{StreamContext, expiry, identify, track};
 use super::stream::{FrameReader, StreamEnd, error_frame, finish_with};
 use super::{FEATURES, Handshaking, Shared, append, call, read};
 use crate::access::{Access, Caller, check_produce, check_read};
 use crate::connection_metrics::Held;
 use crate::forward::Upstream;
-use crate::unread_limit::announced_credit;
+use crate::unread_limit::{UnreadBudget, announced_credit};
 
 /// How long the last answers of a node that has gone may take to reach a forwarded client.
 const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -66,7 +66,7 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
         log_refusal(&shared, remote, &format!("the certificate is not accepted: {reason}"));
     }
     let greeted = tokio::time::timeout_at(deadline, hello(&connection, &shared, &caller)).await;
-    let (upstream, safeguards) = match greeted {
+    let (upstream, unread) = match greeted {
         Ok(Ok(greeted)) => greeted,
         Ok(Err(refused)) => {
             refused.close(&connection, &shared);
@@ -85,8 +85,7 @@ pub(super) async fn serve(incoming: Incoming, shared: Arc<Shared>, handshaking: 
         connection.set_receive_window(VarInt::from_u32(shared.limits.connection_window));
     }
     let peer = (address, connection.stable_id());
-    let context =
-        StreamContext { shared, connection: connection.clone(), caller, peer, upstream, safeguards };
+    let context = StreamContext { shared, connection: connection.clone(), caller, peer, upstream, unread };
     serve_streams(&connection, Arc::new(context), changes).await;
 }
 
@@ -175,7 +174,7 @@ async fn hello(
     connection: &Connection,
     shared: &Shared,
     caller: &Caller,
-) -> Result<(Option<Upstream>, Option<Safeguards>), Refused> {
+) -> Result<(Option<Upstream>, Option<UnreadBudget>), Refused> {
     let lost = |error| StreamEnd::Read(quinn::ReadError::ConnectionLost(error));
     let (mut send, recv) = connection.accept_bi().await.map_err(lost)?;
     let mut reader = FrameReader::new(recv, ANONYMOUS_FRAME_BYTES_MAX);
@@ -198,7 +197,7 @@ async fn hello(
     };
     tracing::debug!(client = %hello.client_name, version, remote = %connection.remote_address(), "hello");
     let limits = &shared.limits;
-    let safeguards = (!hello.bounds_unread).then(|| Safeguards::new(connection, !hello.reads_new_replies));
+    let unread = (!hello.bounds_unread).then(|| UnreadBudget::new(connection.clone()));
     let credit_max = if hello.bounds_unread { u64::MAX } else { announced_credit(metadata.leaders.len()) };
     let answer = proto::HelloAnswer {
         version,
@@ -231,7 +230,7 @@ async fn hello(
     let mut bytes = frame_bytes(FrameKind::HelloAnswer, &answer, 0);
     send.write_all_chunks(std::slice::from_mut(&mut bytes)).await?;
     let _ = send.finish();
-    Ok((upstream, safeguards))
+    Ok((upstream, unread))
 }
 
 /// Returns when a forwarded connection has lost its node.

@@ -14,7 +14,6 @@ use rustls::pki_types::CertificateDer;
 use crate::Shared;
 use crate::access::{Access, Caller, operation};
 use crate::forward::Upstream;
-use crate::group_start::GroupStarts;
 use crate::unread_limit::UnreadBudget;
 
 /// How long a local operator's request for the node's status waits for the lease on the settings, before it is answered anyway.
@@ -30,25 +29,7 @@ pub(super) struct StreamContext {
     /// Set if the client has asked for another node.
     pub upstream: Option<Upstream>,
     /// Set unless the client bounds its unread batches itself.
-    pub safeguards: Option<Safeguards>,
-}
-
-/// The safeguards that the node applies on behalf of clients up to release 0.3.0.
-pub(super) struct Safeguards {
-    pub unread: UnreadBudget,
-    pub starts: GroupStarts,
-    /// False for a current client, which asks for safeguards only to have its unread batches bounded.
-    pub needs_old_replies: bool,
-}
-
-impl Safeguards {
-    pub(super) fn new(connection: &Connection, needs_old_replies: bool) -> Safeguards {
-        Safeguards {
-            unread: UnreadBudget::new(connection.clone()),
-            starts: GroupStarts::default(),
-            needs_old_replies,
-        }
-    }
+    pub unread: Option<UnreadBudget>,
 }
 
 /// The caller of a connection at this address, according to the node's current settings.

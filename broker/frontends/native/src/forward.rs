@@ -2,7 +2,7 @@
 //!
 //! The client names the node in its hello. This node opens one upstream connection for it, with its own certificate, and
 //! maps each stream to one upstream stream. Order, deduplication, credit and leader hints therefore work as on a direct
-//! connection, and the other node may run an earlier release.
+//! connection.
 //!
 //! Invariants:
 //! 1. The upstream connection has a node's permissions. So this node authorizes and audits each stream before it forwards

@@ -1,6 +1,6 @@
 //! The native front end: `fleetline/1` over QUIC.
 //!
-//! [`QuicFront::start_with`] opens the socket and one accept loop; each connection has one task, each of
+//! [`QuicFront::start`] opens the socket and one accept loop; each connection has one task, each of
 //! its streams another (and no task is ever made per batch). What a stream does is decided by its
 //! first frame: a call (`call`), an append stream (`append`), a read stream (`read`). All of them
 //! end in the [`Hub`] trait, unless the client has asked for another node ([`forward`]).
@@ -20,14 +20,12 @@
 pub mod access;
 mod append;
 mod audit;
-pub mod call;
-mod compat;
+mod call;
 mod connection;
 mod connection_metrics;
 mod context;
 mod endpoint;
 pub mod forward;
-mod group_start;
 pub mod limits;
 mod read;
 pub mod remote_metadata;
@@ -109,7 +107,7 @@ impl QuicFront {
     ///
     /// # Errors
     /// [`StartError`] names the invalid limit, TLS setting or address.
-    pub fn start_with(
+    pub fn start(
         options: QuicOptions,
         hub: Arc<dyn Hub>,
         authorizer: Arc<dyn Authorizer>,

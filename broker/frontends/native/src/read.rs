@@ -53,9 +53,6 @@ pub(super) async fn run(
         Err(error) => return finish_with(&mut send, error_frame(&error)).await,
     };
     let credit = open.credit_bytes.min(shared.limits.read_credit_bytes_max);
-    if let Some(safeguards) = &context.safeguards {
-        safeguards.starts.on_read(partition, next);
-    }
     let mut stream = Stream {
         hub: &*shared.hub,
         pool: &shared.pool,
@@ -65,7 +62,7 @@ pub(super) async fn run(
         next,
         position: next,
         credit: credit as i64,
-        share: context.safeguards.as_ref().map(|safeguards| safeguards.unread.share(credit)),
+        share: context.unread.as_ref().map(|unread| unread.share(credit)),
         backlog: VecDeque::from([opened_at(next)]),
         backlog_bytes: 0,
         last: None,

@@ -1,7 +1,8 @@
 //! Limits the unread batches on one connection, for clients that don't do that themselves.
 //!
-//! Clients up to release 0.3.0 have one receive window of 16 MiB for batches and answers. If unread batches fill it, no
-//! answer arrives. `read` therefore takes room from the connection's [`UnreadBudget`] before it sends batches.
+//! The Rust client leaves that to the node on a forwarded connection for small reads. Such a connection has one receive window
+//! for all its streams. If unread batches fill it, no other stream gets a byte. `read` therefore takes room from the
+//! connection's [`UnreadBudget`] before it sends batches.
 //!
 //! The node learns only through credit what a client has read, and a client returns credit when it has read half of it.
 //! A stream with less than that outstanding may have nothing unread, so it takes no room and never waits. A small

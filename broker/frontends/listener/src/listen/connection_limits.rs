@@ -67,11 +67,6 @@ impl ConnectionLimits {
         self.admits_only_http.load(Ordering::Relaxed) && !listener.starts_with("http")
     }
 
-    /// No limit except for file descriptors.
-    pub(super) fn unbounded() -> Arc<ConnectionLimits> {
-        ConnectionLimits::new(usize::MAX, usize::MAX, Networks::default())
-    }
-
     /// Takes a permit for a client. The error is the metric's reason.
     pub(super) fn take(self: &Arc<Self>, address: IpAddr) -> Result<Permit, &'static str> {
         if address.to_canonical().is_loopback() {

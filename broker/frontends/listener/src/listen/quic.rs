@@ -37,7 +37,7 @@ type FirstStream = (SendStream, RecvStream);
 /// `serve` runs one connection from its first stream on.
 ///
 /// `limits` are shared with other listeners. `listening.tls` isn't used, because the endpoint has its own TLS settings.
-pub async fn accept_quic_until<T, TF>(
+pub async fn accept_quic<T, TF>(
     limits: Arc<ConnectionLimits>,
     listening: Listening,
     endpoint: Endpoint,

@@ -26,7 +26,7 @@ struct Validator {
 }
 
 impl Validator {
-    /// `None` if the CA is unusable, which only an earlier release can have stored. Such a CA admits no device.
+    /// `None` if the CA is unusable, which only an upgraded hub can have. Such a CA admits no device.
     fn new(name: &str, authority: &DeviceAuthority) -> Option<Validator> {
         let ca = TrustedCa::new(&authority.pem, &authority.crl)
             .inspect_err(|error| {
@@ -121,7 +121,7 @@ pub fn validate_chain(ca: &TrustedCa, shown: &ShownCertificate, now_secs: u64) -
 
 /// Whether a certificate has a valid, unrevoked path to a verified CA that may issue certificates for its device.
 pub fn is_chained(settings: &HubSettings, shown: &ShownCertificate, now_secs: u64) -> bool {
-    let validators = settings.judges.get(|| {
+    let validators = settings.cache.verifiers(|| {
         let verified = settings.authorities.iter().filter(|(_, authority)| authority.verified);
         verified.filter_map(|(name, authority)| Validator::new(name, authority)).collect::<Vec<Validator>>()
     });
