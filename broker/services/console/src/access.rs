@@ -113,11 +113,10 @@ pub(crate) fn describe(session: &ConsoleSession) -> Value {
 mod tests {
     use std::time::Duration;
 
-    use fleetline_access::console_token::{TOKEN_TTL_MAX, verify};
+    use fleetline_access::console_token::{TOKEN_TTL_MAX, sign, sign_in_path, verify};
     use fleetline_access::policy::{Policy, default_policies};
 
     use super::*;
-    use crate::{SignInError, sign_in_token, sign_in_url};
 
     const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     const NOW: u64 = 1_795_500_938;
@@ -131,24 +130,24 @@ mod tests {
     fn session(name: &str, change: &dyn Fn(&mut Policy)) -> ConsoleSession {
         let mut settings = settings();
         change(settings.policies.get_mut(name).unwrap());
-        verify(&sign_in_token(name, KEY, HOUR, NOW).unwrap(), &settings, NOW).unwrap()
+        verify(&sign(name, KEY, HOUR, NOW).unwrap(), &settings, NOW).unwrap()
     }
 
     /// The CLI's link has a valid token that lasts for at most a day.
     #[test]
     fn address_for_the_command_line() {
-        let url = sign_in_url("https://hub:8443/", "service", KEY, 100 * HOUR, NOW).unwrap();
-        let token = url.strip_prefix("https://hub:8443/console/#token=").unwrap();
+        let path = sign_in_path(&sign("service", KEY, 100 * HOUR, NOW).unwrap());
+        let token = path.strip_prefix("console/#token=").unwrap();
         let caller = verify(token, &settings(), NOW).unwrap();
         assert_eq!(caller.expires, NOW + TOKEN_TTL_MAX.as_secs());
-        assert_eq!(sign_in_url("x", "p", "no base64", HOUR, NOW), Err(SignInError::Key));
-        assert_eq!(sign_in_url("x", "p", "", HOUR, NOW), Err(SignInError::Key));
+        assert_eq!(sign("p", "no base64", HOUR, NOW), None);
+        assert_eq!(sign("p", "", HOUR, NOW), None);
     }
 
     /// A policy's token for the REST API lasts for minutes, and never longer than the session.
     #[test]
     fn tokens_for_the_hub() {
-        let own = sign_in_token("service", KEY, HOUR, NOW).unwrap();
+        let own = sign("service", KEY, HOUR, NOW).unwrap();
         let token_of = |session: &ConsoleSession| hub_token(session, &settings(), &own, NOW).unwrap();
         let service = session("service", &|_| ());
         let (token, expires) = token_of(&service);
@@ -166,7 +165,7 @@ mod tests {
     fn an_old_key_gets_no_token_of_the_new_key() {
         let mut rotated = settings();
         rotated.policies.get_mut("service").unwrap().primary_key = KEY.replace("AAEC", "BBEC");
-        let own = sign_in_token("service", KEY, HOUR, NOW).unwrap();
+        let own = sign("service", KEY, HOUR, NOW).unwrap();
         let (token, _) = hub_token(&verify(&own, &rotated, NOW).unwrap(), &rotated, &own, NOW).unwrap();
         let token = fleetline_iothub::sas::SasToken::parse(&token).unwrap();
         assert!(token.verify(&SasKey::from_base64(KEY).unwrap()));

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::api::status::{Counts, classify_findings, findings};
+use crate::api::status::{Counts, findings};
 use crate::error;
 use crate::limits::{CODES_MAX, SCANS_MAX};
 use crate::live::{FeedScope, FunctionsView, Live, Meters, OtherFeeds};
@@ -135,7 +135,6 @@ impl Console {
             Some(others) => others.node_reports().await,
             None => Vec::new(),
         };
-        reports.iter_mut().for_each(classify_findings);
         reports.push(self.node_report().await);
         reports.sort_by_key(|report| report["node"].as_u64());
         let members: Vec<u64> = self.hub.metadata().nodes.iter().map(|info| info.node.0).collect();

@@ -3,15 +3,6 @@
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
 use http::StatusCode;
-use thiserror::Error;
-
-/// A token can't be made.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum SignInError {
-    /// The policy's key is empty or isn't Base64.
-    #[error("key of the policy is not base64")]
-    Key,
-}
 
 /// The caller isn't authenticated. The answer gives no details.
 pub(crate) fn unauthorized() -> RestError {

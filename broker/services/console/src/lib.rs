@@ -26,7 +26,6 @@
 mod access;
 mod api;
 mod assets;
-mod compat;
 mod console;
 mod error;
 pub mod limits;
@@ -37,10 +36,7 @@ mod routes;
 mod sign_in_throttle;
 
 pub use assets::Asset;
-pub use compat::{Call, sign_in_token, sign_in_url};
 pub use console::{Console, ConsoleParts};
-pub use error::SignInError;
-pub use fleetline_access::console_token::AUDIENCE;
 pub use live::{Counters, FeedScope, FunctionsView, Live, Machine, Meters, OtherFeeds};
 pub use reply::Reply;
 

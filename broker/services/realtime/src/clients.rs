@@ -230,8 +230,7 @@ impl Clients {
         if let Some(wait) = call.handshake_timeout_ms {
             options.handshake_timeout_ms = wait;
         }
-        let versions =
-            (call.hub == CONSOLE_HUB).then(|| accepted_versions(&call.client.claims, &*self.devices));
+        let versions = (call.hub == CONSOLE_HUB).then(|| accepted_versions(&call.client.claims));
         let expiry =
             call.close_at_secs.map(|secs| Box::new(TokenExpiry::new(self.devices.clone(), secs, versions)));
         let shared = self.shared.clone();

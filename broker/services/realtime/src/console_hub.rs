@@ -34,13 +34,10 @@ impl ConsoleKey {
         ConsoleKey(hmac::Key::new(hmac::HMAC_SHA256, tag.as_ref()))
     }
 
-    /// The claims for a user whose connection ends at this Unix time in seconds. Only nodes of 0.3.0 and earlier accept the
-    /// second proof, which has no versions.
-    pub(crate) fn claims(&self, user: &str, close_at_secs: u64, versions: &str) -> [Claim; 2] {
-        [signed_text(user, close_at_secs, versions), format!("{close_at_secs} {user}")].map(|text| {
-            let tag = hmac::sign(&self.0, text.as_bytes());
-            Claim { kind: CLAIM.to_owned(), value: URL_SAFE_NO_PAD.encode(tag) }
-        })
+    /// The proof for a user whose connection ends at this Unix time in seconds.
+    pub(crate) fn claim(&self, user: &str, close_at_secs: u64, versions: &str) -> Claim {
+        let tag = hmac::sign(&self.0, signed_text(user, close_at_secs, versions).as_bytes());
+        Claim { kind: CLAIM.to_owned(), value: URL_SAFE_NO_PAD.encode(tag) }
     }
 
     /// Whether the console has made the token with these claims, under these [`access_versions`].
@@ -68,10 +65,9 @@ pub(crate) fn replace_proof(claims: &mut Claims, versions: String) {
     claims.items.push(Claim { kind: CLAIM.to_owned(), value: versions });
 }
 
-/// The versions that [`replace_proof`] has stored. A request that a node of 0.3.0 has forwarded gets the current versions.
-pub(crate) fn accepted_versions(claims: &[Claim], devices: &dyn DeviceHub) -> String {
-    let stored = claims.iter().find(|claim| claim.kind == CLAIM);
-    stored.map_or_else(|| access_versions(devices), |claim| claim.value.clone())
+/// The versions that [`replace_proof`] has stored. Without them, the result is empty, and so never current.
+pub(crate) fn accepted_versions(claims: &[Claim]) -> String {
+    claims.iter().find(|claim| claim.kind == CLAIM).map(|claim| claim.value.clone()).unwrap_or_default()
 }
 
 fn signed_text(user: &str, close_at_secs: u64, versions: &str) -> String {

@@ -83,22 +83,12 @@ pub(crate) struct Batch {
     /// The commands, with increasing numbers. This may be only a part of the batch.
     #[prost(message, repeated, tag = "4")]
     pub(crate) commands: Vec<WireCommand>,
-    /// The first number of the whole batch; 0 by an older release, which sends none.
+    /// The first number of the whole batch.
     #[prost(uint64, tag = "5")]
     pub(crate) first: u64,
     /// The nodes that have a backlog at the origin, which sends to them itself.
     #[prost(uint64, repeated, tag = "6")]
     pub(crate) without: Vec<u64>,
-}
-
-impl Batch {
-    /// The first number of the whole batch, as far as it is known.
-    pub(crate) fn first(&self) -> u64 {
-        match self.first {
-            0 => self.commands.first().map_or(0, |command| command.number),
-            first => first,
-        }
-    }
 }
 
 /// One command.

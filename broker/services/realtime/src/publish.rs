@@ -408,7 +408,7 @@ impl Publisher {
     /// Hands a batch to this node's fan-out, without duplicates. Waits while the fan-out is full.
     async fn accept(&self, batch: Batch) {
         let origin = self.origins.lock().entry(NodeId(batch.origin)).or_default().clone();
-        let first = batch.first();
+        let first = batch.first;
         for wire in batch.commands {
             let Some(mut command) = wire.command() else { continue };
             loop {

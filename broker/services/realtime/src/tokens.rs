@@ -54,8 +54,8 @@ impl Tokens {
         close_at_secs: u64,
     ) -> Option<(String, String)> {
         let versions = access_versions(&*self.devices);
-        let claims = self.settings.now().console_key.as_ref()?.claims(user, close_at_secs, &versions);
-        self.grant(CONSOLE_HUB, Some(user), &claims, lifetime, Some(close_at_secs))
+        let claim = self.settings.now().console_key.as_ref()?.claim(user, close_at_secs, &versions);
+        self.grant(CONSOLE_HUB, Some(user), &[claim], lifetime, Some(close_at_secs))
     }
 
     fn grant(

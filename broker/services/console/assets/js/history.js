@@ -51,14 +51,13 @@ export function toRecord(row) {
 /**
  * Saves the rows of some sources as one file, each source's oldest first. The hub writes every cell. An error saves nothing.
  * @param {Source[]} sources
- * @param {Record<string, any>} query Without `bySeries`, it is for a hub that has no format for spreadsheets yet.
+ * @param {Record<string, any>} query The range, the mapping and the fields.
  * @returns {Promise<{isPartlyExpired: boolean}>}
  */
 export async function downloadCsv(sources, query) {
   const isComparison = sources.length > 1;
-  if (isComparison && !query.bySeries) throw new Error("Until all nodes are upgraded, download each device from its own page.");
   if (isComparison && query.field.length === 0) throw new Error("Choose the fields to download.");
-  const format = query.bySeries ? { format: "spreadsheet", timeZone: new Intl.DateTimeFormat().resolvedOptions().timeZone } : { format: "csv" };
+  const format = { format: "spreadsheet", timeZone: new Intl.DateTimeFormat().resolvedOptions().timeZone };
   const parameters = { ...query, field: isComparison ? [DEVICE_FIELD, ...query.field] : query.field, ...format, limit: CSV_PAGE_ROWS };
   const parts = [];
   let characters = 0, isPartlyExpired = false;

@@ -56,7 +56,7 @@ async function confirmed(error, flags) {
  * @param {string} name
  * @param {Stored} changed The new value, with the version that it is based on.
  * @param {Flags} flags
- * @returns {Promise<{access: string[], warnings: string[]} | null>} Behind a load balancer, an older node may answer without a report.
+ * @returns {Promise<{access: string[], warnings: string[]}>}
  */
 async function put(name, changed, flags) {
   try {
@@ -75,7 +75,7 @@ async function put(name, changed, flags) {
  * @param {{title: string, content: import("./widgets.js").Content}} [result] The caller's own result, for the same dialog.
  */
 export async function write(name, value, etag, result) {
-  const { access = [], warnings = [] } = (await put(name, { value, etag }, { ask: true, allowAll: false })) ?? {};
+  const { access, warnings } = await put(name, { value, etag }, { ask: true, allowAll: false });
   // The cluster has stored the change, but this node may apply it a moment later. A failed read doesn't undo the change.
   const deadline = Date.now() + APPLY_TIMEOUT_MS;
   const isOld = () => read(name).then((stored) => stored.etag === etag, () => false);

@@ -6,7 +6,7 @@ import { readHistory } from "./history.js";
 /** @typedef {import("./history.js").Source} Source */
 /** @typedef {{decode?: string, each?: string, series?: string, time?: string}} Mapping How messages become readings. */
 /** @typedef {{name: string, type: string}} Field */
-/** @typedef {{fields: Field[], series: string[], hasDeviceTime: boolean, arrays: string[], isBasic?: boolean}} Offer What a range has. */
+/** @typedef {{fields: Field[], series: string[], hasDeviceTime: boolean, arrays: string[]}} Offer What a range has. */
 /** @typedef {(number | null)[][]} Columns Times in seconds, values, minima and maxima. */
 
 const POINTS_MAX = 1000;
@@ -18,42 +18,15 @@ const STEP_SECONDS = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 10_800, 21
 const GAP_FACTOR = 10;
 /** Separates readings that have the same time, because a chart has one point for each time. */
 const TIE_SECONDS = 1e-6;
-const BASIC_MESSAGES = 20;
 
 /**
- * Whether to ask again in the way of release 0.4.0. During an upgrade, a load balancer can send any request to such a node.
- * @param {{status?: number}} error
- * @param {Mapping} mapping
- */
-const mayBeOldNode = (error, { decode, each, series, time }) => error.status === 400 && !(decode || each || series || time);
-
-/**
- * The paths of the numbers in a JSON value.
- * @param {unknown} value
- * @param {string[]} path
- * @returns {string[]}
- */
-const numberPaths = (value, path = []) => (typeof value === "number"
-  ? [path.join(".") || "$body"]
-  : Object.entries(value instanceof Object ? value : {}).flatMap(([name, item]) => numberPaths(item, [...path, name])));
-
-/**
- * The fields of the newest messages. The offer of a node of release 0.4.0 is basic: plain numbers, without series.
+ * The fields of the newest messages.
  * @param {Source} source
  * @param {Range} range
  * @param {Mapping} mapping
  * @returns {Promise<Offer>}
  */
-export async function readOffer(source, range, mapping) {
-  try {
-    return /** @type {any} */ (await readHistory(source, { ...range, ...mapping, listFields: true }));
-  } catch (error) {
-    if (!mayBeOldNode(error, mapping)) throw error;
-    const { rows } = await readHistory(source, { ...range, field: "$body", order: "newest", limit: BASIC_MESSAGES });
-    const names = new Set(rows.flatMap((row) => numberPaths(row.values.$body)));
-    return { fields: [...names].map((name) => ({ name, type: "number" })), series: [], hasDeviceTime: false, arrays: [], isBasic: true };
-  }
-}
+export const readOffer = (source, range, mapping) => /** @type {any} */ (readHistory(source, { ...range, ...mapping, listFields: true }));
 
 /**
  * What any of several sources offers.
@@ -68,7 +41,6 @@ export function mergeOffers(offers) {
     series: [...new Set(offers.flatMap((offer) => offer.series))],
     arrays: [...new Set(offers.flatMap((offer) => offer.arrays))],
     hasDeviceTime: offers.some((offer) => offer.hasDeviceTime),
-    isBasic: offers.some((offer) => offer.isBasic),
   };
 }
 
@@ -76,26 +48,16 @@ export function mergeOffers(offers) {
  * The rows of some fields. The hub downsamples a range with many readings. `step` is 0 if each row is a reading.
  * @param {Source} source
  * @param {Record<string, any>} query The range, the mapping and the fields.
- * @returns {Promise<{rows: any[], step: number, isCut: boolean, isBasic?: boolean}>}
+ * @returns {Promise<{rows: any[], step: number, isCut: boolean}>}
  */
 export async function readValues(source, query) {
-  try {
-    return await readRows(source, query);
-  } catch (error) {
-    if (!query.bySeries || !mayBeOldNode(error, query)) throw error;
-    return { ...(await readRows(source, { ...query, bySeries: undefined })), isBasic: true };
-  }
-}
-
-/** @type {typeof readValues} */
-async function readRows(source, query) {
   const raw = await readHistory(source, { ...query, order: "newest", limit: POINTS_MAX });
   if (raw.continuation === null || raw.rows.length === 0) return { rows: raw.rows, step: 0, isCut: raw.continuation !== null };
   const oldest = await readHistory(source, { ...query, limit: 1 });
   const times = [...raw.rows, ...oldest.rows].map((row) => Date.parse(row.time));
   const seconds = (Math.max(...times) - Math.min(...times)) / 1000 / STEPS_MAX;
   const step = STEP_SECONDS.find((candidate) => candidate >= seconds) ?? Math.ceil(seconds);
-  const { rows, continuation } = await readHistory(source, { ...query, order: "newest", limit: STEP_ROWS_MAX, step: `${step}s`, numbers: query.bySeries && "all" });
+  const { rows, continuation } = await readHistory(source, { ...query, order: "newest", limit: STEP_ROWS_MAX, step: `${step}s`, numbers: "all" });
   return { rows, step, isCut: continuation !== null };
 }
 

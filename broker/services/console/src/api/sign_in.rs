@@ -94,7 +94,7 @@ fn reply(session: Result<Session, FlowError>) -> Result<Reply, RestError> {
         Err(FlowError::NoRole(name)) => (name.clone(), Reply::error(flow_error(FlowError::NoRole(name)))),
         Err(error) => return Err(flow_error(error)),
     };
-    Ok(reply.by(audit::Caller(format!("person {name}"))))
+    Ok(reply.by(audit::CallerName(format!("person {name}"))))
 }
 
 fn flow_error(error: FlowError) -> RestError {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use fleetline_devices::{DeviceHead, Request};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::stream::{self, NodeInfo, PartitionInfo, Reply, Report};
-use fleetline_runtime::health::Finding;
 use fleetline_types::{NodeId, PartitionId};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -78,15 +77,6 @@ async fn report(console: &Console, report: Report) -> Value {
     match console.hub.call(stream::Request::Report(report)).await {
         Ok(Reply::Report(text)) => serde_json::from_str(&text).unwrap_or_default(),
         _ => Value::Null,
-    }
-}
-
-/// Marks the notices in another node's report, because an earlier release reports them as degraded.
-pub(crate) fn classify_findings(report: &mut Value) {
-    for entry in report.get_mut("findings").and_then(Value::as_array_mut).into_iter().flatten() {
-        if let Ok(finding) = serde_json::from_value::<Finding>(entry.clone()) {
-            entry["state"] = finding.classified().state.name().into();
-        }
     }
 }
 
@@ -175,18 +165,4 @@ async fn counts(console: &Console) -> Counts {
     let counts = Counts { at: Instant::now(), head, missing };
     *console.counts.lock() = Some(counts);
     counts
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_notice_of_an_earlier_release_is_marked() {
-        let issue = |id, state| json!({ "id": id, "state": state, "what": "", "todo": "" });
-        let mut report =
-            json!({ "findings": [issue("node-away", "degraded"), issue("short-key", "degraded")] });
-        classify_findings(&mut report);
-        assert_eq!(report["findings"], json!([issue("node-away", "degraded"), issue("short-key", "notice")]));
-    }
 }

@@ -84,8 +84,6 @@ export class HealthApi {
     this.muteRequests = [];
     /** The parameters of each history request. */
     this.queries = [];
-    /** False answers history requests as release 0.4.0 does. */
-    this.hasReadings = true;
   }
 
   /**
@@ -198,8 +196,6 @@ export class HealthApi {
     this.queries.push(query);
     if (name === "forbidden") return send(403, { Message: "the policy doesn't cover this device" });
     if (query.get("series") === "((") return send(400, { Message: "the parameter series is invalid" });
-    const isNew = ["listFields", "bySeries", "numbers"].some((parameter) => query.has(parameter)) || query.get("format") === "spreadsheet";
-    if (isNew && !this.hasReadings) return send(400, { Message: "the parameter is unknown" });
     const now = Date.now();
     const time = (text) => (/^\d+$/.test(text) ? Number(text) : now - durationMs(text));
     const [since, until] = [time(query.get("since") ?? "0"), query.has("until") ? time(query.get("until")) : Infinity];

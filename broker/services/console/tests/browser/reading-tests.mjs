@@ -143,19 +143,6 @@ test("the axis covers the chosen range, with the silence at its end", async (pag
   await page.getByText("No stored message lies in this range.").waitFor();
 });
 
-test("charts and downloads work while nodes are being upgraded", async (page, server) => {
-  server.health.hasReadings = false;
-  store(server, METER, [{ energy: { watts: 5 }, name: "x" }]);
-  await go(page, `#/devices/${METER}`);
-  await shows(page, ".multiple header", ["energy.watts5"]);
-  await page.getByText("Until all nodes are upgraded").waitFor();
-  assert.deepEqual(await download(page), ["\uFEFFoffset,energy.watts", "0,5"]);
-  // Behind a load balancer, an upgraded node lists the fields, and another node gets the next request.
-  await page.route(/listFields/, (route) => route.fulfill({ json: { fields: [{ name: "energy.watts", type: "number" }], series: [""], hasDeviceTime: false, arrays: [] } }));
-  await page.reload();
-  await shows(page, ".multiple header", ["energy.watts5"]);
-});
-
 test("ten devices are compared in one chart", async (page, server, look) => {
   const ids = Array.from({ length: 10 }, (_, index) => `sensor-00${index}`);
   ids.forEach((id, index) => store(server, id, Array.from({ length: 30 }, (_, turn) => ({ level: index + ((29 - turn) % 3), other: 1 })), Date.now() - index * 130));

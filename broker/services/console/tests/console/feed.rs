@@ -61,7 +61,6 @@ async fn only_while_somebody_watches() {
 async fn named_streams_are_not_taken_for_telemetry() {
     let mut world = World::new();
     let partitions = world.get("status").await["partitions"].as_array().unwrap().len();
-    world.hub.raise_level(3);
     let copies = world.hub.create_stream("copies", 1).partition(0).unwrap();
     world.store(copies, &[("copy", br#"{"lat":1,"lon":2}"#)]);
     world.store(PartitionId(0), &[("plane", br#"{"lat":46,"lon":6}"#)]);

@@ -22,9 +22,7 @@ async fn the_manual_has_all_routes() {
         let Auth::Action(action) = route.auth else { continue };
         for (name, policy) in default_policies(String::new) {
             let status = ask(Some(&world.token(&name))).await;
-            let is_allowed =
-                Principal::of_policy(&fleetline_hub::settings::HubSettings::default(), &name, &policy)
-                    .may(action, Resource::Hub);
+            let is_allowed = Principal::of_policy(&name, &policy).may(action, Resource::Hub);
             assert!(status != 401 && (status != 403) == is_allowed, "{target} by {name}: {status}");
         }
     }

@@ -132,7 +132,7 @@ async fn the_live_feed_ends_before_a_long_session() {
     let world = World::new();
     let now = world.hub.now_ms() / 1_000;
     let (key, day) = (crate::integration::world::POLICY_KEY, fleetline_console::limits::TOKEN_TTL_MAX);
-    let token = fleetline_console::sign_in_token("service", key, day, now).unwrap();
+    let token = fleetline_access::console_token::sign("service", key, day, now).unwrap();
     let reply = world.send(Method::POST, "/console/api/negotiate", Some(&token), "", "10.1.2.3").await;
     let answer: serde_json::Value = serde_json::from_slice(&reply.body).unwrap();
     assert_eq!(answer["accessToken"], format!("token-for-service-until-{}", now + 600));

@@ -1,24 +1,26 @@
 //! A console over a test hub, and callers of it.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_access::console_token;
 use fleetline_access::policy::default_policies;
 use fleetline_console::{
-    Call, Console, ConsoleParts, Counters, FeedScope, FunctionsView, Live, Meters, OtherFeeds, Reply,
-    sign_in_token,
+    Console, ConsoleParts, Counters, FeedScope, FunctionsView, Live, Meters, OtherFeeds, Reply,
 };
 use fleetline_devices::{
     AuthRow, Condition, ConnectionPlace, DeviceKey, DeviceSpec, EventRow, Op, OpenSession, Property,
     PutDevice, SystemPropertyRow, endpoints,
 };
+use fleetline_hub::http::rest::RestRequest;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_types::PartitionId;
-use http::{HeaderMap, Method, header};
+use http::{Method, Request, header};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
@@ -197,7 +199,7 @@ impl World {
 
     /// A token of a policy.
     pub fn token(&self, policy: &str) -> String {
-        sign_in_token(policy, POLICY_KEY, Duration::from_secs(600), self.hub.now_ms() / 1000).unwrap()
+        console_token::sign(policy, POLICY_KEY, Duration::from_secs(600), self.hub.now_ms() / 1000).unwrap()
     }
 
     /// Sends a raw request.
@@ -209,20 +211,14 @@ impl World {
         body: &str,
         from: &str,
     ) -> Reply {
-        let (path, query) = path.split_once('?').unwrap_or((path, ""));
-        let mut headers = HeaderMap::new();
+        let mut request = Request::builder().method(method).uri(path);
         if let Some(token) = token {
-            headers.insert(header::AUTHORIZATION, format!("Bearer {token}").parse().unwrap());
+            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
-        let call = Call {
-            method,
-            path: path.to_owned(),
-            query: query.to_owned(),
-            headers,
-            body: Bytes::copy_from_slice(body.as_bytes()),
-            address: from.parse().unwrap(),
-        };
-        self.console.respond(&call).await
+        let request = request.body(Bytes::copy_from_slice(body.as_bytes())).unwrap();
+        let address = SocketAddr::new(from.parse().unwrap(), 0);
+        let request = RestRequest::buffered(self.console.devices.clone(), address, request);
+        crate::routes::respond(&self.console, request).await
     }
 
     /// Calls the API as a policy. Returns the status and the JSON body.

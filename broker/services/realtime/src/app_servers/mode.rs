@@ -4,7 +4,6 @@
 //! client token. It doesn't depend on who is connected. Otherwise a client could bypass the app's `OnConnectedAsync` by
 //! connecting while the app is down.
 
-use fleetline_types::Feature;
 use serde_json::{Value, json};
 
 use super::AppServers;
@@ -19,13 +18,6 @@ impl AppServers {
     pub(super) async fn admit(&self, identity: &Identity, is_weak: bool) -> Result<(), String> {
         let cluster = &self.parts.peers.cluster;
         let devices = cluster.devices();
-        let level = devices.feature_level();
-        if !Feature::SignalrDefaultMode.is_enabled_at(level) {
-            return Err(format!(
-                "app servers need feature level {needed}, and the cluster is at level {level}: finish its upgrade",
-                needed = Feature::SignalrDefaultMode.level()
-            ));
-        }
         if self.is_admitted(identity, is_weak)? {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! The messages between nodes in default mode (`app_servers/links.rs`). They are sent only from feature level 3.
+//! The messages between nodes in default mode (`app_servers/links.rs`).
 
 use bytes::Bytes;
 use prost::{Enumeration, Message};

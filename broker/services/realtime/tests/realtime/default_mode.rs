@@ -1,6 +1,5 @@
 //! Hubs with app servers: routing, order, access, limits and failures. The clock is paused, so timeouts cost no time.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
@@ -15,13 +14,7 @@ use crate::integration::app_server::{
     AppServer, HANDSHAKE, NORMAL, WEAK, call, items, knock, payloads, token,
 };
 use crate::integration::client::{Client, Wants, client_token, negotiate, open, request, rest, send};
-use crate::integration::world::{ENDPOINT, Node, World};
-
-async fn cluster(count: u64) -> (Arc<World>, Vec<Node>) {
-    let (world, nodes) = World::cluster(count).await;
-    world.hub.raise_level(3);
-    (world, nodes)
-}
+use crate::integration::world::{ENDPOINT, World};
 
 fn change_setting(world: &World, change: impl FnOnce(&mut serde_json::Value)) {
     let mut value = serde_json::from_slice(&world.hub.node(1).setting(SETTING).value).expect("json");
@@ -44,7 +37,7 @@ async fn assert_refused(mut client: Client, reason: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn all_kinds_of_messages_keep_their_order_on_every_node() {
-    let (world, nodes) = cluster(3).await;
+    let (world, nodes) = World::cluster(3).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     for node in &nodes {
         let (mut client, id) = server.client(&world, node).await;
@@ -74,7 +67,7 @@ async fn all_kinds_of_messages_keep_their_order_on_every_node() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_gets_nothing_until_the_app_accepts_it() {
-    let (world, nodes) = cluster(2).await;
+    let (world, nodes) = World::cluster(2).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     for response in ["{}\u{1e}", "{\"error\":\"no\"}\u{1e}"] {
         let mut client = knock(&world, &nodes[1], json!({})).await;
@@ -91,7 +84,7 @@ async fn a_client_gets_nothing_until_the_app_accepts_it() {
 
 #[tokio::test(start_paused = true)]
 async fn split_and_large_messages_arrive_whole() {
-    let (world, nodes) = cluster(2).await;
+    let (world, nodes) = World::cluster(2).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     let (mut client, id) = server.client(&world, &nodes[1]).await;
     let large = call("x".repeat(5 << 20));
@@ -104,7 +97,7 @@ async fn split_and_large_messages_arrive_whole() {
 
 #[tokio::test(start_paused = true)]
 async fn the_app_gets_long_claim_types_and_no_token() {
-    let (world, nodes) = cluster(1).await;
+    let (world, nodes) = World::cluster(1).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     let _client = knock(&world, &nodes[0], json!({ "role": ["r", "w"], "iss": "azure-signalr" })).await;
     let open = server.receive(4).await;
@@ -116,7 +109,7 @@ async fn the_app_gets_long_claim_types_and_no_token() {
 
 #[tokio::test(start_paused = true)]
 async fn the_query_of_an_app_may_have_its_own_id() {
-    let (world, nodes) = cluster(1).await;
+    let (world, nodes) = World::cluster(1).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     let (_, token) = negotiate(&world, &nodes[0], "chat", None).await;
     let ids = format!("5&id={token}");
@@ -128,7 +121,7 @@ async fn the_query_of_an_app_may_have_its_own_id() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_server_token_of_the_hub_opens_a_server_connection() {
-    let (world, nodes) = cluster(1).await;
+    let (world, nodes) = World::cluster(1).await;
     for (hub, path, status) in [
         ("chat", "/client/?hub=chat", 401),
         ("chat", "/server/?hub=other", 401),
@@ -143,7 +136,7 @@ async fn only_a_server_token_of_the_hub_opens_a_server_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn a_server_connection_outlives_its_token_but_not_its_key() {
-    let (world, nodes) = cluster(2).await;
+    let (world, nodes) = World::cluster(2).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     world.pass(Duration::from_secs(7_200));
     change_setting(&world, |value| {
@@ -157,7 +150,7 @@ async fn a_server_connection_outlives_its_token_but_not_its_key() {
 
 #[tokio::test(start_paused = true)]
 async fn a_hub_in_default_mode_has_no_serverless_clients() {
-    let (world, nodes) = cluster(2).await;
+    let (world, nodes) = World::cluster(2).await;
     let mut early = Client::join(&world, &nodes[1], "chat", None).await;
     let mut other = Client::join(&world, &nodes[1], "other", None).await;
     drop(AppServer::start(&world, &nodes[0], "a").await);
@@ -180,7 +173,6 @@ async fn a_hub_in_default_mode_has_no_serverless_clients() {
 #[tokio::test(start_paused = true)]
 async fn long_queues_share_a_budget_in_which_a_broadcast_counts_once() {
     let world = World::new();
-    world.hub.raise_level(3);
     let mut options = RealtimeOptions::new(ENDPOINT);
     options.limits.queue_bytes_max = 1_000;
     let node = world.start(1, options).await;
@@ -205,7 +197,7 @@ async fn long_queues_share_a_budget_in_which_a_broadcast_counts_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lagging_node_learns_the_mode_for_a_client_of_an_app() {
-    let (world, nodes) = cluster(1).await;
+    let (world, nodes) = World::cluster(1).await;
     world.hub.start(2);
     let lagging = world.hub.node(2);
     lagging.fall_behind();
@@ -217,18 +209,9 @@ async fn a_lagging_node_learns_the_mode_for_a_client_of_an_app() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn app_servers_wait_for_the_upgrade_and_respect_serverless_mode() {
+async fn app_servers_respect_serverless_mode() {
     let (world, nodes) = World::cluster(2).await;
-    world.hub.raise_level(2);
     let mut client = Client::join(&world, &nodes[1], "chat", Some("ann")).await;
-    for kind in [NORMAL, WEAK] {
-        assert!(
-            AppServer::handshake(&world, &nodes[0], "a", kind)
-                .await
-                .is_err_and(|error| error.contains("level 3"))
-        );
-    }
-    world.hub.raise_level(3);
     let mut weak = AppServer::handshake(&world, &nodes[0], "a", WEAK).await.unwrap();
     change_setting(&world, |value| value["hubs"] = json!({ "Chat": { "mode": "serverless" } }));
     assert!(
@@ -243,7 +226,7 @@ async fn app_servers_wait_for_the_upgrade_and_respect_serverless_mode() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_find_the_client_of_another_app_server() {
-    let (world, nodes) = cluster(3).await;
+    let (world, nodes) = World::cluster(3).await;
     let mut own = AppServer::start(&world, &nodes[0], "a").await;
     let mut other = AppServer::start(&world, &nodes[1], "b").await;
     let (mut client, id) = own.client(&world, &nodes[2]).await;
@@ -270,7 +253,7 @@ async fn requests_find_the_client_of_another_app_server() {
 
 #[tokio::test(start_paused = true)]
 async fn every_call_of_a_client_ends() {
-    let (world, nodes) = cluster(3).await;
+    let (world, nodes) = World::cluster(3).await;
     let mut own = AppServer::start(&world, &nodes[0], "a").await;
     let mut caller = AppServer::start(&world, &nodes[1], "b").await;
     let (first, first_id) = own.client(&world, &nodes[2]).await;
@@ -292,7 +275,7 @@ async fn every_call_of_a_client_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_client_is_dropped_and_delays_nobody() {
-    let (world, nodes) = cluster(2).await;
+    let (world, nodes) = World::cluster(2).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     let (_slow, slow_id) = server.client(&world, &nodes[1]).await;
     let (mut fast, _) = server.client(&world, &nodes[1]).await;
@@ -308,7 +291,7 @@ async fn a_slow_client_is_dropped_and_delays_nobody() {
 
 #[tokio::test(start_paused = true)]
 async fn a_busy_app_server_slows_its_client_and_loses_nothing() {
-    let (world, nodes) = cluster(2).await;
+    let (world, nodes) = World::cluster(2).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     let (mut client, id) = server.client(&world, &nodes[1]).await;
     let sent = "0123456".repeat(600_000);
@@ -325,7 +308,7 @@ async fn a_busy_app_server_slows_its_client_and_loses_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_message_closes_both_ends_of_the_tunnel() {
-    let (world, nodes) = cluster(2).await;
+    let (world, nodes) = World::cluster(2).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     let (mut client, id) = server.client(&world, &nodes[1]).await;
     world.link(1, 2, false);
@@ -341,7 +324,7 @@ async fn a_lost_message_closes_both_ends_of_the_tunnel() {
 
 #[tokio::test(start_paused = true)]
 async fn a_frozen_node_delays_no_other_node() {
-    let (world, nodes) = cluster(3).await;
+    let (world, nodes) = World::cluster(3).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     let (mut client, id) = server.client(&world, &nodes[1]).await;
     let (_frozen, frozen_id) = server.client(&world, &nodes[2]).await;
@@ -358,7 +341,7 @@ async fn a_frozen_node_delays_no_other_node() {
 
 #[tokio::test(start_paused = true)]
 async fn an_app_server_that_shuts_down_gets_no_new_clients() {
-    let (world, nodes) = cluster(2).await;
+    let (world, nodes) = World::cluster(2).await;
     let mut old = AppServer::start(&world, &nodes[0], "a").await;
     let mut new = AppServer::start(&world, &nodes[1], "b").await;
     let (mut client, id) = old.client(&world, &nodes[0]).await;
@@ -377,7 +360,7 @@ async fn an_app_server_that_shuts_down_gets_no_new_clients() {
 #[tokio::test(start_paused = true)]
 async fn new_clients_avoid_a_silent_app_server_on_every_node() {
     for healthy_at in [0, 1] {
-        let (world, nodes) = cluster(2).await;
+        let (world, nodes) = World::cluster(2).await;
         let mut frozen = AppServer::start(&world, &nodes[0], "frozen").await;
         let mut healthy = AppServer::start(&world, &nodes[healthy_at], "healthy").await;
         let mut clients = vec![healthy.client(&world, &nodes[0]).await.0];
@@ -406,7 +389,7 @@ async fn new_clients_avoid_a_silent_app_server_on_every_node() {
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_app_server_is_the_last_resort_and_a_health_issue() {
-    let (world, nodes) = cluster(1).await;
+    let (world, nodes) = World::cluster(1).await;
     let mut slow = AppServer::start(&world, &nodes[0], "a").await;
     tokio::time::sleep(Duration::from_secs(13)).await;
     let _first = knock(&world, &nodes[0], json!({})).await;
@@ -420,7 +403,7 @@ async fn a_silent_app_server_is_the_last_resort_and_a_health_issue() {
 
 #[tokio::test(start_paused = true)]
 async fn a_malformed_message_or_silence_ends_a_server_connection() {
-    let (world, nodes) = cluster(1).await;
+    let (world, nodes) = World::cluster(1).await;
     let mut silent = AppServer::start(&world, &nodes[0], "a").await;
     let mut broken = AppServer::start(&world, &nodes[0], "b").await;
     broken.send(items![6, 7]).await;
@@ -430,7 +413,7 @@ async fn a_malformed_message_or_silence_ends_a_server_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_before_an_invalid_frame_are_delivered() {
-    let (world, nodes) = cluster(1).await;
+    let (world, nodes) = World::cluster(1).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     let (mut client, _) = server.client(&world, &nodes[0]).await;
     let mut sender = AppServer::handshake(&world, &nodes[0], "b", WEAK).await.unwrap();
@@ -441,7 +424,7 @@ async fn messages_before_an_invalid_frame_are_delivered() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_before_an_abrupt_close_are_delivered() {
-    let (world, nodes) = cluster(1).await;
+    let (world, nodes) = World::cluster(1).await;
     let mut server = AppServer::start(&world, &nodes[0], "a").await;
     let (mut client, _) = server.client(&world, &nodes[0]).await;
     let token = token(&world, &nodes[0], "/server/?hub=chat", json!({}));

@@ -82,7 +82,7 @@ impl World {
 
     /// How many calls went from one node to another.
     pub fn calls(&self) -> u64 {
-        self.hub.counts.tier_calls.load(Ordering::Relaxed)
+        self.hub.counts.service_calls.load(Ordering::Relaxed)
     }
 
     /// Puts a setting as an operator does.

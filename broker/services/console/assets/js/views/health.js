@@ -57,6 +57,6 @@ export function health(element) {
     issues.length > 0
       ? h("ul", { class: "findings" }, issues.map(issueRow))
       : empty("check", "No health issues", `${plural(answered, "node")} ${answered === 1 ? "reports" : "report"} no problem.`),
-    silent.length > 0 && note(`No report from node ${silent.join(", ")}. A node sends no report if it is down or runs an earlier release.`),
+    silent.length > 0 && note(`No report from node ${silent.join(", ")}. A node sends no report if it is down or unreachable.`),
   ], REFRESH_MS);
 }

@@ -109,7 +109,7 @@ export function historyCharts(sources, range, chooser, onZoom) {
     const read = range.since === undefined ? { since: Math.max(0, last - (mapping.time ? UNIT_MS.d : UNIT_MS.h)) } : range;
     const offers = await ofEach(active.map(({ source }) => source), (source) => readOffer(source, read, mapping), errors);
     const offer = mergeOffers(offers.map(({ answer }) => answer));
-    return { offsets, offer, offering: offers.map(({ source }) => source), query: { ...read, ...mapping, bySeries: offer.isBasic ? undefined : true } };
+    return { offsets, offer, offering: offers.map(({ source }) => source), query: { ...read, ...mapping, bySeries: true } };
   }
 
   /**
@@ -152,12 +152,10 @@ export function historyCharts(sources, range, chooser, onZoom) {
     const lines = draw(results.length > 0 ? field : [], results);
     const step = Math.max(0, ...results.map(({ answer }) => answer.step));
     const times = results.flatMap(({ answer }) => answer.rows.map((row) => Date.parse(row.time))).sort((one, other) => one - other);
-    const isBasic = offer.isBasic || results.some(({ answer }) => answer.isBasic);
     const texts = [
       times.length > 0 && `${date(times[0])} to ${date(times.at(-1))}.`,
       step > 0 && `Each point is the average of ${results.length > 1 ? "up to " : ""}${duration(step)}, between its minimum and maximum.`,
       lines > LINES_MAX && `Only ${LINES_MAX} of ${lines} series have a line. Choose them under Fields.`,
-      isBasic && "Until all nodes are upgraded, charts show only plain numbers, and don't separate modules and components.",
       sources.length > 1 && offering.length === 0 && errors.length === 0 && "No stored message lies in this range.",
     ].filter(Boolean);
     fill(remarks, errors.map(problem),

@@ -17,7 +17,7 @@ const LISTENERS = /** @type {const} */ ([
 ]);
 
 /**
- * @typedef {object} NodeReport What a node reports about itself. Nodes of earlier releases send no report.
+ * @typedef {object} NodeReport What a node reports about itself.
  * @property {number} node
  * @property {string} version
  * @property {number} uptimeMs
@@ -100,7 +100,7 @@ function listenerTable(node, report) {
 function nodeCard(node, report, previous, isUnavailable = false) {
   const { partitions, controlLeader } = store.status;
   const state = !node.alive ? badge("bad", "unreachable") : node.draining ? badge("warn", "draining") : badge("good", "up");
-  // The live feed has some values from nodes of earlier releases, too.
+  // The live feed has some values of a node whose report is missing.
   const tick = node.alive ? store.ticks.get(node.node) : undefined;
   const known = report ?? tick;
   const values = facts([
@@ -117,7 +117,7 @@ function nodeCard(node, report, previous, isUnavailable = false) {
   return h("section", { class: "panel node-card", "aria-label": `Node ${node.node}` },
     h("header", null, icon("server"), h("h2", null, chip(node.node)),
       node.node === controlLeader && h("span", { class: "badge" }, "control group leader"), h("span", { class: "spring" }), state),
-    isUnavailable && note("Details are unavailable: the node doesn't answer, or it runs an earlier release."),
+    isUnavailable && note("Details are unavailable: the node doesn't answer."),
     h("div", { class: "pad" }, values), listenerTable(node, report));
 }
 

@@ -143,7 +143,7 @@ function definition(stored, name, refresh) {
   const action = isEnabled ? "Disable" : "Enable";
   const toggle = () => formDialog({
     title: `${action} ${name}?`,
-    content: h("p", null, "The change applies to new messages. Below feature level 4, it also applies to waiting messages."),
+    content: h("p", null, "The change applies to new messages."),
     action,
     run: () => save({ ...found, isEnabled: !isEnabled }).then(refresh),
   });
