@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use fleetline_amqp::{Error, condition};
 use fleetline_hub::named_streams::{NamedStream, Source, built_in};
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_types::PartitionId;
 
 use crate::address::{Address, parse};
@@ -65,7 +66,7 @@ impl Entity {
             };
         }
         let name = name.to_ascii_lowercase();
-        if settings.topic_streams.contains_key(&name) {
+        if settings.get(&TOPIC_STREAMS).contains_key(&name) {
             return Ok(Entity { topics: Some(name.into()), ..Entity::devices(context) });
         }
         settings.streams().get(&name).map(Entity::named).ok_or_else(|| errors::no_entity(&name))

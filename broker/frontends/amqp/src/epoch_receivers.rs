@@ -54,7 +54,7 @@ pub(crate) struct Receiver {
     /// Random; identifies the receiver in the document.
     id: String,
     epoch: Option<i64>,
-    /// The name that the client has given, for error messages. Releases up to 0.2.0 ignore it.
+    /// The name that the client has given, for error messages.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     name: String,
 }
@@ -361,7 +361,7 @@ mod tests {
         local.claim(PartitionId(1), "g", Receiver::new("id".into(), None, epoch), Waker::noop().clone())
     }
 
-    /// Release 0.2.0 writes documents without names, and reads the same fields.
+    /// The documents of release 0.2.0 have no names.
     #[test]
     fn stored_form() {
         let old = r#"{"id":"i","epoch":3,"node":1,"incarnation":2,"seen_ms":5}"#;

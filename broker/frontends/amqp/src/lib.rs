@@ -71,11 +71,6 @@ pub use documents::DOCUMENTS;
 pub use fleetline_hub::amqp_event::encode_event;
 pub use limits::AmqpLimits;
 
-/// The WebSocket subprotocol of AMQP, as most clients name it.
-pub const WEBSOCKET_PROTOCOL: &str = "AMQPWSB10";
-/// Paths under which WebSockets carry AMQP.
-pub const WEBSOCKET_PATHS: [&str; 2] = ["/$iothub/websocket", "/$servicebus/websocket"];
-
 /// The names and port that the endpoint reports to clients.
 #[derive(Clone, Debug)]
 pub struct AmqpIdentity {

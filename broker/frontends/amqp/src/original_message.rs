@@ -15,7 +15,6 @@
 //! ```
 //!
 //! The data may exceed the size of a property, and is then split over several properties with the same number.
-//! Release 0.1.0 ignores unknown system properties and shows the text properties, so no feature level is needed.
 
 use std::borrow::Cow;
 

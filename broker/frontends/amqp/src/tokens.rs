@@ -535,7 +535,7 @@ mod tests {
         let service = |tokens: &Tokens, path: &str| {
             tokens.service(&settings, 900, path, READ_EVENTS).map(|found| found.0)
         };
-        let policy = Principal::of_policy(&**settings, "service", &settings.policies["service"]);
+        let policy = Principal::of_policy("service", &settings.policies["service"]);
         assert_eq!(service(&tokens, "h/consumergroups/g/partitions/1"), Ok(policy));
         assert_eq!(service(&tokens, "h/consumergroupsX"), Err(LoginError::OtherResource));
         // A policy of devices is for all of them, and not for services.

@@ -86,8 +86,6 @@ pub(crate) struct Device {
     pub(crate) flag: Arc<Flag>,
     pub(crate) stamps: Stamps,
     pub(crate) is_open: bool,
-    /// The leader has recorded the session's credential, which it does from feature level 4 on.
-    pub(crate) records_credential: bool,
     /// The device relies on another credential than the leader has recorded.
     pub(crate) has_new_credential: bool,
     /// The session is over, and the links stay attached until the reason is known.
@@ -130,7 +128,6 @@ impl Device {
             flag,
             stamps,
             is_open: false,
-            records_credential: false,
             has_new_credential: false,
             is_ending: false,
             is_taken_over: false,
@@ -153,7 +150,6 @@ impl Device {
         self.stamps.generation = generation;
         self.session.desired.start(opened, false);
         self.is_open = true;
-        self.records_credential = opened.session.credential != 0;
     }
 
     pub(crate) fn link(&self) -> &Arc<Link> {

@@ -5,8 +5,7 @@
 //! the scan are in one document of each partition (`queue`), which the receivers on all nodes share.
 //!
 //! Each notification is delivered at least once. It goes to another receiver if it is given back, if its link ends, or
-//! if its lock expires. Below the level of `Feature::SharedNotificationLocks`, each receiver keeps its locks to itself and
-//! gets all notifications.
+//! if its lock expires.
 
 pub(crate) mod queue;
 
@@ -20,7 +19,7 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, ReadFrom};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runtime::page::{Page, Record};
-use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 use futures::future::{AbortHandle, BoxFuture, abortable};
 use parking_lot::Mutex;
 
@@ -96,7 +95,7 @@ impl NotificationReceiver {
             devices,
             read_bytes: context.limits.read_bytes,
             progress: Mutex::default(),
-            private_queues: tokio::sync::Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
         };
         NotificationReceiver {
             scanner: Arc::new(scanner),
@@ -204,9 +203,8 @@ struct Scanner {
     devices: Arc<dyn DeviceHub>,
     read_bytes: u64,
     progress: Mutex<Progress>,
-    /// The queues below the level of `Feature::SharedNotificationLocks`. At any level, the lock keeps the link's own
-    /// changes from conflicting.
-    private_queues: tokio::sync::Mutex<BTreeMap<PartitionId, Queue>>,
+    /// Keeps the link's own changes from conflicting.
+    changing: tokio::sync::Mutex<()>,
 }
 
 fleetline_types::debug_without_secrets!(Scanner { id });
@@ -219,25 +217,19 @@ struct Progress {
     cursors: BTreeMap<PartitionId, Cursor>,
     /// The notifications that the link has and hasn't settled. It doesn't get them again when their locks expire.
     unsettled: BTreeSet<(PartitionId, u64)>,
-    /// The partitions in which the link may have shared locks.
+    /// The partitions in which the link may have locks.
     locked_in: BTreeSet<PartitionId>,
 }
 
 /// How far a link has scanned a partition.
 #[derive(Clone, Copy)]
 struct Cursor {
-    /// A cursor of a private queue says nothing about the shared queue.
-    is_shared: bool,
     next: u64,
     /// The bytes that were scanned since the position was saved.
     unsaved_bytes: u64,
 }
 
 impl Scanner {
-    fn is_shared(&self) -> bool {
-        self.devices.supports(Feature::SharedNotificationLocks)
-    }
-
     async fn scan(&self, interval: Option<Duration>) -> Option<Notification> {
         let partitions = self.devices.partitions();
         let first = self.progress.lock().first_partition;
@@ -263,8 +255,7 @@ impl Scanner {
 
     /// Locks and returns a notification of a partition. Pending notifications come before new notifications.
     async fn take(&self, partition: PartitionId) -> Result<Option<Notification>, AskError> {
-        let is_shared = self.is_shared();
-        let (queue, cursor) = self.load(partition, is_shared).await?;
+        let (queue, cursor) = self.load(partition).await?;
         let mut available = queue.available(self.id, self.devices.now_ms());
         available.retain(|offset| !self.progress.lock().unsettled.contains(&(partition, *offset)));
         for offset in available {
@@ -272,10 +263,10 @@ impl Scanner {
             let notification =
                 self.first_notification(&page).filter(|notification| notification.offset == offset);
             if notification.is_some() {
-                if self.lock(partition, is_shared, offset).await? {
+                if self.lock(partition, offset).await? {
                     return Ok(notification);
                 }
-            } else if page.next.0 > offset && self.complete(partition, is_shared, offset).await? {
+            } else if page.next.0 > offset && self.complete(partition, offset).await? {
                 tracing::warn!(%partition, offset, "a file notification was deleted before a service completed it");
             }
         }
@@ -292,7 +283,6 @@ impl Scanner {
         partition: PartitionId,
         mut cursor: Cursor,
     ) -> Result<Option<Notification>, AskError> {
-        let is_shared = cursor.is_shared;
         loop {
             let page = self.read(partition, cursor.next).await?;
             if let Some(notification) = self.first_notification(&page) {
@@ -301,11 +291,11 @@ impl Scanner {
                     .lock()
                     .cursors
                     .insert(partition, Cursor { next: notification.offset, ..cursor });
-                if self.lock(partition, is_shared, notification.offset).await? {
+                if self.lock(partition, notification.offset).await? {
                     return Ok(Some(notification));
                 }
                 // Another receiver was faster.
-                let (queue, after) = self.load(partition, is_shared).await?;
+                let (queue, after) = self.load(partition).await?;
                 if queue.is_full() || after.next <= notification.offset {
                     return Ok(None);
                 }
@@ -318,7 +308,7 @@ impl Scanner {
             cursor.unsaved_bytes += page.batches.iter().map(|stored| stored.batch.len() as u64).sum::<u64>();
             let pages = if is_at_end { 1 } else { UNSAVED_PAGES_MAX };
             if cursor.unsaved_bytes >= self.read_bytes.saturating_mul(pages) {
-                self.change(partition, is_shared, &|queue| queue.skip_to(next)).await?;
+                self.change(partition, &|queue| queue.skip_to(next)).await?;
                 cursor.unsaved_bytes = 0;
             }
             self.progress.lock().cursors.insert(partition, cursor);
@@ -329,19 +319,10 @@ impl Scanner {
     }
 
     /// A partition's queue, and where the search for new notifications continues.
-    async fn load(&self, partition: PartitionId, is_shared: bool) -> Result<(Queue, Cursor), AskError> {
+    async fn load(&self, partition: PartitionId) -> Result<(Queue, Cursor), AskError> {
         let known = self.progress.lock().cursors.get(&partition).copied();
-        let known = known.filter(|cursor| cursor.is_shared == is_shared);
-        let stored = if is_shared || known.is_none() {
-            CHECKPOINT.get_unconfirmed(self.devices.as_ref(), partition, "").await?.value
-        } else {
-            None
-        };
-        let queue = if is_shared {
-            Queue::of(stored.as_ref())
-        } else {
-            self.private_queues.lock().await.get(&partition).cloned().unwrap_or_default()
-        };
+        let stored = CHECKPOINT.get_unconfirmed(self.devices.as_ref(), partition, "").await?.value;
+        let queue = Queue::of(stored.as_ref());
         let (next, unsaved_bytes) = match (known, stored) {
             (Some(cursor), _) => (cursor.next, cursor.unsaved_bytes),
             (None, Some(stored)) => (stored.next, 0),
@@ -350,27 +331,20 @@ impl Scanner {
                 (self.hub.resolve(partition, ReadFrom::Time(oldest)).await?.0, 0)
             }
         };
-        let cursor = Cursor { is_shared, next: next.max(queue.scanned), unsaved_bytes };
+        let cursor = Cursor { next: next.max(queue.scanned), unsaved_bytes };
         Ok((queue, cursor))
     }
 
-    async fn lock(&self, partition: PartitionId, is_shared: bool, offset: u64) -> Result<bool, AskError> {
-        if is_shared {
-            self.progress.lock().locked_in.insert(partition);
-        }
-        self.change(partition, is_shared, &|queue| queue.lock(offset, self.id, self.devices.now_ms())).await
+    async fn lock(&self, partition: PartitionId, offset: u64) -> Result<bool, AskError> {
+        self.progress.lock().locked_in.insert(partition);
+        self.change(partition, &|queue| queue.lock(offset, self.id, self.devices.now_ms())).await
     }
 
-    async fn complete(&self, partition: PartitionId, is_shared: bool, offset: u64) -> Result<bool, AskError> {
-        self.change(partition, is_shared, &|queue| queue.complete(offset)).await
+    async fn complete(&self, partition: PartitionId, offset: u64) -> Result<bool, AskError> {
+        self.change(partition, &|queue| queue.complete(offset)).await
     }
 
-    async fn give_back(
-        &self,
-        partition: PartitionId,
-        is_shared: bool,
-        offset: u64,
-    ) -> Result<bool, AskError> {
+    async fn give_back(&self, partition: PartitionId, offset: u64) -> Result<bool, AskError> {
         let give_back = |queue: &mut Queue| {
             let changed = queue.give_back(offset, self.id);
             if changed && !queue.is_pending(offset) {
@@ -378,15 +352,15 @@ impl Scanner {
             }
             changed
         };
-        self.change(partition, is_shared, &give_back).await
+        self.change(partition, &give_back).await
     }
 
     /// Stores the outcome of a delivery. After a failure, the notification is delivered again.
     async fn settle(&self, partition: PartitionId, offset: u64, is_abandoned: bool) {
         let settled = if is_abandoned {
-            self.give_back(partition, self.is_shared(), offset).await
+            self.give_back(partition, offset).await
         } else {
-            self.complete(partition, self.is_shared(), offset).await
+            self.complete(partition, offset).await
         };
         if let Err(error) = settled {
             tracing::debug!(%error, "the outcome of a file notification wasn't saved");
@@ -397,43 +371,25 @@ impl Scanner {
     async fn unlock_all(&self) -> Result<(), AskError> {
         let partitions = self.progress.lock().locked_in.clone();
         for partition in partitions {
-            self.change(partition, true, &|queue| queue.unlock_all(self.id)).await?;
+            self.change(partition, &|queue| queue.unlock_all(self.id)).await?;
         }
         Ok(())
     }
 
-    /// Changes a partition's queue, and returns whether `change` has changed it. Of a private queue, only the offset of the
-    /// first uncompleted notification is stored.
+    /// Changes a partition's queue, and returns whether `change` has changed it.
     async fn change(
         &self,
         partition: PartitionId,
-        is_shared: bool,
         change: &(dyn Fn(&mut Queue) -> bool + Sync),
     ) -> Result<bool, AskError> {
-        let mut private_queues = self.private_queues.lock().await;
-        let devices = self.devices.as_ref();
-        if is_shared {
-            let mut changed = false;
-            let update = |stored: Option<&Checkpoint>| {
-                let mut queue = Queue::of(stored);
-                changed = change(&mut queue);
-                Ok::<_, AskError>(if changed { Some(queue.into_checkpoint()) } else { stored.cloned() })
-            };
-            CHECKPOINT.update(devices, partition, "", update).await?;
-            return Ok(changed);
-        }
-        let private = private_queues.entry(partition).or_default();
-        let before = private.first_uncompleted();
-        let changed = change(private);
-        let next = private.first_uncompleted();
-        if next > before {
-            let advance = |stored: Option<&Checkpoint>| {
-                let mut queue = Queue::of(stored);
-                queue.complete_before(next);
-                Ok::<_, AskError>(Some(queue.into_checkpoint()))
-            };
-            CHECKPOINT.update(devices, partition, "", advance).await?;
-        }
+        let _changing = self.changing.lock().await;
+        let mut changed = false;
+        let update = |stored: Option<&Checkpoint>| {
+            let mut queue = Queue::of(stored);
+            changed = change(&mut queue);
+            Ok::<_, AskError>(if changed { Some(queue.into_checkpoint()) } else { stored.cloned() })
+        };
+        CHECKPOINT.update(self.devices.as_ref(), partition, "", update).await?;
         Ok(changed)
     }
 

@@ -11,6 +11,7 @@ use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::stream::HubError;
 use fleetline_hub::visible::{Found, Last};
 use fleetline_runtime::visible_start::empty_topic_end;
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_types::{Offset, PartitionId};
 
 use super::replies::{Replies, ReplyKind};
@@ -130,7 +131,7 @@ fn authorize(shared: &Shared, settings: &Confirmed, request: &Request) -> Result
     let mut refusal = LoginError::Missing;
     // An unknown name is authorized as a named stream, so that a policy for streams learns that it doesn't exist.
     let is_of_hub = shared.context.is_built_in(&request.name)
-        || settings.topic_streams.contains_key(&request.name.to_ascii_lowercase());
+        || settings.get(&TOPIC_STREAMS).contains_key(&request.name.to_ascii_lowercase());
     let needed = MANAGEMENT.on_stream((!is_of_hub).then_some(request.name.as_str()));
     let is_stream = !is_of_hub && settings.streams().get(&request.name).is_some();
     let mut names = if is_stream { Vec::new() } else { shared.context.names() };

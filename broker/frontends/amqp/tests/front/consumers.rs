@@ -18,7 +18,7 @@ use fleetline_hub::devices::revocation;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runtime::visible_start::before_trim;
-use fleetline_types::{FEATURE_LEVEL, Offset, PartitionId, TimestampMs};
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 
 use crate::integration::client::{Client, Wish, body, data, message, written};
 use crate::integration::world::World;
@@ -578,7 +578,6 @@ async fn the_last_event_for_readers() {
 #[tokio::test(start_paused = true)]
 async fn the_last_event_stays_when_retention_deletes_it_and_later_hub_events() {
     let world = World::new().await;
-    world.hub.raise_level(FEATURE_LEVEL);
     append_texts(&world, &["1"]).await;
     let end = || world.hub.streams(PartitionId(0)).head().unwrap().next.0;
     let last = end() - 1;

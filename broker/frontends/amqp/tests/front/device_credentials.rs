@@ -24,7 +24,6 @@ fn set_keys(world: &World, key: &DeviceKey, primary: &str, secondary: &str) {
 /// The device `a` with two keys. It is connected with the first, and has a link for telemetry.
 async fn connected() -> (World, Client, u32) {
     let world = World::new().await;
-    world.hub.raise_level(4);
     set_keys(&world, &DeviceKey::device("a"), DEVICE_KEY, SECOND);
     let mut client = world.device("a").await;
     let events = client.sender(EVENTS).await;
@@ -97,7 +96,6 @@ fn add_gateway(world: &World) -> (String, String) {
 #[tokio::test(start_paused = true)]
 async fn a_gateway_shares_one_connection_until_it_is_revoked() {
     let world = World::new().await;
-    world.hub.raise_level(4);
     let (scope, token) = add_gateway(&world);
     let key = DeviceKey::device("a");
     let spec = DeviceSpec { parent_scopes: vec![scope], ..DeviceSpec::default() };

@@ -328,7 +328,6 @@ async fn commands_of_a_lost_link() {
 #[tokio::test(start_paused = true)]
 async fn a_normal_close_does_not_count_as_a_delivery() {
     let world = World::new().await;
-    world.hub.raise_level(4);
     world.command("a", command("waits"));
     for _ in 0..2 {
         let mut client = world.device("a").await;
@@ -346,7 +345,6 @@ async fn a_normal_close_does_not_count_as_a_delivery() {
 async fn a_command_that_crashes_its_device_ends_alone() {
     for stays_open in [false, true] {
         let world = World::new().await;
-        world.hub.raise_level(4);
         world.command("a", command("poison"));
         world.command("a", command("next"));
         let mut crashed = Vec::new();
@@ -674,7 +672,6 @@ async fn modules() {
 #[tokio::test(start_paused = true)]
 async fn a_session_that_the_hub_ends_does_not_count_as_a_delivery() {
     let world = World::new().await;
-    world.hub.raise_level(4);
     world.command("a", command("waits"));
     let key = DeviceKey::device("a");
     for _ in 0..2 {

@@ -7,18 +7,11 @@ use fleetline_devices::{DeviceKey, DisconnectReason};
 use fleetline_hub::devices::activity::Activity;
 use fleetline_hub::devices::connections::Link;
 use fleetline_hub::devices::trouble::TroubleQuery;
-use fleetline_types::Feature;
 use tokio::time::sleep;
 
 use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
 const EVENTS: &str = "/devices/a/messages/events";
-
-async fn world_at_level_4() -> World {
-    let world = World::new().await;
-    world.hub.raise_level(Feature::DeviceActivity.level());
-    world
-}
 
 /// The reasons in a device's disconnect events so far.
 fn reasons(world: &World, device: &str) -> Vec<String> {
@@ -43,7 +36,7 @@ async fn each_device_of_a_connection_stores_its_own_reason() {
         ("policy", "revoked", "keepAliveTimeout"),
         ("stop", "nodeStopped", "nodeStopped"),
     ] {
-        let world = world_at_level_4().await;
+        let world = World::new().await;
         let seconds = if event == "expiry" { 20 } else { 100_000 };
         let token = world.signed("hub.example/devices/a", POLICY_KEY, seconds, Some("device"));
         let mut client = world.client_of(&[token, world.token("b")]).await;
@@ -75,7 +68,7 @@ async fn each_device_of_a_connection_stores_its_own_reason() {
 
 #[tokio::test(start_paused = true)]
 async fn a_login_at_another_node_is_a_takeover() {
-    let world = world_at_level_4().await;
+    let world = World::new().await;
     let other = world.on_node(2);
     let (mut first, mut second) = (world.device("a").await, other.device("a").await);
     let link = first.sender(EVENTS).await;

@@ -13,7 +13,6 @@ use crate::integration::world::{POLICY_KEY, World};
 
 /// A stream with four partitions. The device stream has two.
 async fn create(world: &World, name: &str) -> NamedStream {
-    world.hub.raise_level(3);
     named_streams::create(world.hub.node(1).as_ref(), name, 4, StreamRetention::default()).await.unwrap()
 }
 

@@ -254,7 +254,6 @@ async fn gets_no_file(service: &mut Client, link: u32, seconds: u64) -> bool {
 #[tokio::test(start_paused = true)]
 async fn receivers_share_the_file_notifications() {
     let world = World::new().await;
-    world.hub.raise_level(4);
     let other_node = world.on_node(2);
     file(&world, 0, "one").await;
     file(&world, 0, "two").await;
@@ -283,30 +282,23 @@ async fn receivers_share_the_file_notifications() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_receiver_of_file_notifications_skips_scanned_telemetry() {
-    for level in [3, 4] {
-        let world = World::new().await;
-        world.hub.raise_level(level);
-        let telemetry = [EventRow {
-            device: "a".into(),
-            endpoints: endpoints::TELEMETRY,
-            body: vec![b'x'; 100 << 10].into(),
-            ..EventRow::default()
-        }];
-        for _ in 0..4 {
-            world.hub.store_records(PartitionId(0), &telemetry);
-        }
-        let mut service = world.service().await;
-        for scans in [true, false] {
-            world.hub.counts.bytes_read.store(0, Ordering::SeqCst);
-            let link = service.receiver(FILES, 1).await;
-            assert!(gets_no_file(&mut service, link, 3).await);
-            service.detach(link).await;
-            assert_eq!(
-                world.hub.counts.bytes_read.load(Ordering::SeqCst) > 100 << 10,
-                scans,
-                "level {level}"
-            );
-        }
+    let world = World::new().await;
+    let telemetry = [EventRow {
+        device: "a".into(),
+        endpoints: endpoints::TELEMETRY,
+        body: vec![b'x'; 100 << 10].into(),
+        ..EventRow::default()
+    }];
+    for _ in 0..4 {
+        world.hub.store_records(PartitionId(0), &telemetry);
+    }
+    let mut service = world.service().await;
+    for scans in [true, false] {
+        world.hub.counts.bytes_read.store(0, Ordering::SeqCst);
+        let link = service.receiver(FILES, 1).await;
+        assert!(gets_no_file(&mut service, link, 3).await);
+        service.detach(link).await;
+        assert_eq!(world.hub.counts.bytes_read.load(Ordering::SeqCst) > 100 << 10, scans);
     }
 }
 

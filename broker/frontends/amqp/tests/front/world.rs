@@ -52,7 +52,6 @@ impl World {
             host_name: "hub.example".into(),
             host_names: vec!["hub.example".into()],
             policies: default_policies(|| POLICY_KEY.to_owned()),
-            policies_version: 1,
             ..HubSettings::default()
         };
         let hub = MemoryHub::new(MemoryOptions { partitions: 2, nodes: 3, settings, ..Default::default() });

@@ -149,7 +149,7 @@ impl DeviceSessions {
     /// Sends a device's new credential to its leader, unless another request of the device is in flight.
     pub(super) fn start_reauthentication(&mut self, shared: &mut Shared, id: u64) {
         let Some(device) = self.by_id.get(&id) else { return };
-        if !device.has_new_credential || !device.records_credential || device.running.is_some() {
+        if !device.has_new_credential || !device.is_open || device.running.is_some() {
             return;
         }
         // A device without a valid token is ended by the token's expiry or revocation.

@@ -17,7 +17,7 @@ pub(super) const DELIVERIES_MAX: u32 = 10;
 /// Pending notifications of a partition. Later notifications wait in the stream. This limits the size of the document.
 const PENDING_MAX: usize = 256;
 
-/// The stored form of a [`Queue`]. Without pending notifications, it is the form of release 0.3.0.
+/// The stored form of a [`Queue`]. Without pending notifications, it has only `next`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
     /// All notifications before this offset are completed.
@@ -68,7 +68,7 @@ impl Queue {
     }
 
     /// The offset before which all notifications are completed.
-    pub(super) fn first_uncompleted(&self) -> u64 {
+    fn first_uncompleted(&self) -> u64 {
         self.pending.keys().next().copied().unwrap_or(self.scanned)
     }
 
@@ -110,12 +110,6 @@ impl Queue {
     /// Completes a notification, also if its lock has expired.
     pub(super) fn complete(&mut self, offset: u64) -> bool {
         self.pending.remove(&offset).is_some()
-    }
-
-    /// Completes all notifications before an offset.
-    pub(super) fn complete_before(&mut self, offset: u64) {
-        self.pending.retain(|pending, _| *pending >= offset);
-        self.skip_to(offset);
     }
 
     /// Unlocks a notification that its receiver has given back. After [`DELIVERIES_MAX`] returns, it is removed.
