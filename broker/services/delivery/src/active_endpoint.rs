@@ -186,10 +186,8 @@ impl ActiveEndpoint {
         let settings = self.cluster.devices().settings();
         let version = settings.version(&ROUTING);
         let mut cached = self.plan.lock();
-        let routing = settings.get(&ROUTING);
-        // A rise to feature level 4 changes the data rules, but not the version.
-        let has_other_rules = || routing.data_rules(&self.name) != cached.0.definition.data_rules;
-        if version > cached.1 || (version == cached.1 && has_other_rules()) {
+        if version > cached.1 {
+            let routing = settings.get(&ROUTING);
             cached.1 = version;
             let definition = routing.endpoints.get(&*self.name);
             if let Some(definition) = definition.filter(|found| self.is_defined_by(found)) {
@@ -221,7 +219,7 @@ impl ActiveEndpoint {
     }
 
     /// The endpoint's view of one partition.
-    pub(crate) fn reader(&self, origin: Origin, history: Option<Arc<History>>) -> Arc<Reader> {
+    pub(crate) fn reader(&self, origin: Origin, history: Arc<History>) -> Arc<Reader> {
         let start_ms = if let Start::At(start) = self.start { start.0 } else { 0 };
         Arc::new(Reader {
             devices: self.cluster.devices(),

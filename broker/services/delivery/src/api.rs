@@ -16,7 +16,6 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest};
 use fleetline_runtime::Service;
-use fleetline_types::Feature;
 use fleetline_types::utc::format_time;
 use serde::de::DeserializeOwned;
 
@@ -209,7 +208,6 @@ impl RestApi for ResourceManager {
 impl Delivery {
     /// The endpoint or other owner that a request's path names. Another node may have just created it.
     async fn named_outbox(&self, name: &str) -> Result<Arc<Outbox>, RestError> {
-        self.devices.require(Feature::Routes, "routes need")?;
         if let Ok(outbox) = self.outbox(name) {
             return Ok(outbox);
         }

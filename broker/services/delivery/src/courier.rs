@@ -20,7 +20,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Position};
 use fleetline_runtime::open_calls::CallGate;
 use fleetline_runtime::retry::Retry;
-use fleetline_types::{Feature, Offset, PartitionId, Term, mutant};
+use fleetline_types::{Offset, PartitionId, Term, mutant};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -29,11 +29,10 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::call_limits::Outlet;
-use crate::failure::{Failure, Unfit};
+use crate::failure::Failure;
 use crate::failure_budget::{self, RETRY};
 use crate::outbox::Outbox;
 use crate::owner::{Outputs, Owner};
-use crate::owner_name::needs_level;
 use crate::parked::{Parking, Sorted, WhenFull, sender_of};
 use crate::progress::PartitionProgress;
 use crate::route_matching::SELECTION_OUTPUTS_MAX;
@@ -145,12 +144,12 @@ impl ParkedMessages {
     }
 
     /// Stores dead letters for an owner that delivers by itself. It never waits for room: a message beyond the quota is dropped
-    /// and counted. Nothing is stored while the feature level doesn't allow the owner's dead letters.
+    /// and counted.
     ///
     /// # Errors
     /// When the partition doesn't store them. Repeating the call is harmless.
     pub async fn add_dead_letters(&self, outputs: &[Output], reason: &str) -> Result<(), HubError> {
-        if self.0.may_park() { self.0.park_all(outputs, reason).await } else { Ok(()) }
+        self.0.park_all(outputs, reason).await
     }
 
     /// Whether the sender's next message would be stored if it had to wait. If not, it would wait in the log.
@@ -339,7 +338,7 @@ impl Courier {
             return Ok(Wait::Nothing);
         };
         self.move_to(first.message.offset);
-        if self.progress.wants_skip() && self.parking.may_park() {
+        if self.progress.wants_skip() {
             self.skip(&work.outputs[self.streak.first_stuck(&work.outputs).unwrap_or(0)]).await?;
             return Ok(Wait::Nothing);
         }
@@ -356,8 +355,7 @@ impl Courier {
     }
 
     /// Delivers outputs that the owner's position doesn't wait for, such as retained messages. No log keeps them for another
-    /// step, so those that fail wait in their senders' queues. An output that is parked already is left out. An owner
-    /// that may not park yet retries within this call.
+    /// step, so those that fail wait in their senders' queues. An output that is parked already is left out.
     ///
     /// # Errors
     /// When an output can't be parked. Repeat the call then.
@@ -366,24 +364,17 @@ impl Courier {
         let (mut deliver, mut aside) = (Vec::new(), Vec::new());
         for output in outputs.iter().filter(|output| !self.parking.has_stored(output)) {
             let is_held = self.parking.index.lock().has_held(&sender_of(output));
-            let is_unfit =
-                outlet.inspect(output).is_err_and(|unfit| unfit == Unfit::Empty || self.parking.may_park());
-            let list = if is_held || is_unfit { &mut aside } else { &mut deliver };
+            let list = if is_held || outlet.inspect(output).is_err() { &mut aside } else { &mut deliver };
             list.push(output.clone());
         }
         let dispatch = Dispatch::new(outlet, &self.parking, Source::Apart);
-        let (mut lane, mut retry) = (Lane::new(deliver), RETRY);
-        while let Some(first) = lane.rest().first() {
+        let mut lane = Lane::new(deliver);
+        while !lane.rest().is_empty() {
             let count = outlet.batch_len(lane.offered()).min(APART_OUTPUTS_MAX);
             match dispatch.call(&lane, count, dispatch.admit(&lane).await).await {
-                Ok(()) => retry.reset(),
+                Ok(()) => {}
                 Err(_) if count > 1 && !isolates => {
                     lane.limit = 1;
-                    continue;
-                }
-                Err(stop) if !self.parking.may_park() && outlet.inspect(first) != Err(Unfit::Empty) => {
-                    self.progress.failed(&needs_level(&stop.failure.reason()));
-                    retry.wait().await;
                     continue;
                 }
                 Err(_) => aside.extend_from_slice(&lane.rest()[..count]),
@@ -395,7 +386,7 @@ impl Courier {
 
     /// Returns whether a sender can wait apart from the others, and fences earlier couriers if that matters.
     async fn prepare_isolation(&self, outlet: &Outlet) -> Result<bool, HubError> {
-        let isolates = !outlet.limits.is_ordered && self.outbox.devices.supports(Feature::WaitingSenders);
+        let isolates = !outlet.limits.is_ordered;
         if isolates && (outlet.limits.stores_positions || self.owner.needs_fencing()) {
             self.parking.claim(self.term).await?;
         }
@@ -701,13 +692,7 @@ async fn send_lane(dispatch: &Dispatch<'_>, lane: &mut Lane, term: Term, isolate
     let Dispatch { outlet, parking, .. } = *dispatch;
     let end = loop {
         let stop = dispatch.send(lane).await.err()?;
-        let reason = match &stop.failure {
-            Failure::Refused { reason, .. } | Failure::Suspect(reason) if !parking.may_park() => {
-                break End::Failed(needs_level(reason).into());
-            }
-            Failure::Refused { reason, .. } => reason,
-            _ => break End::Failed(stop),
-        };
+        let Failure::Refused { reason, .. } = &stop.failure else { break End::Failed(stop) };
         let output = &lane.rest()[0];
         let is_parked = match parking.park(output, reason, WhenFull::Stop).await {
             Ok(is_parked) => is_parked,

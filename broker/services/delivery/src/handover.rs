@@ -1,7 +1,7 @@
 //! Tells a partition's next leader which outputs after the checkpoint are finished.
 //!
 //! Lanes advance at different speeds, so the checkpoint alone would make that leader repeat the calls of the faster lanes. The
-//! document is written only when a follower pauses, from feature level 5 on. It applies only to the checkpoint that it names.
+//! document is written only when a follower pauses. It applies only to the checkpoint that it names.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_routes::Position;
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
 /// The latest handover of each endpoint, by its name.
@@ -46,7 +46,7 @@ impl HandoverStore<'_> {
         };
         let finished: Vec<_> =
             finished.range(Position::at(checkpoint.0)..).take(FINISHED_MAX).filter_map(relative).collect();
-        if finished.is_empty() || !self.devices.supports(Feature::RunRepairs) {
+        if finished.is_empty() {
             return Ok(());
         }
         let handover = Handover { generation: self.generation, checkpoint: checkpoint.0, finished };
@@ -55,9 +55,6 @@ impl HandoverStore<'_> {
 
     /// The outputs from `checkpoint` on that an earlier leader has finished.
     pub(crate) async fn load(&self, checkpoint: Offset) -> Result<Vec<Position>, HubError> {
-        if !self.devices.supports(Feature::RunRepairs) {
-            return Ok(Vec::new());
-        }
         let stored =
             HANDOVERS.get(self.devices, self.partition, self.endpoint).await.map_err(hub_error)?.value;
         let current =

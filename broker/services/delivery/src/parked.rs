@@ -66,7 +66,7 @@ pub(crate) struct Parked {
     /// Its failures since it was parked or resent.
     pub(crate) retries: usize,
     pub(crate) next_attempt_ms: Option<u64>,
-    /// It waits for its first delivery, and its sender's later messages wait behind it. Needs `Feature::WaitingSenders`.
+    /// It waits for its first delivery, and its sender's later messages wait behind it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_held: bool,
     /// `None` if the output is too large. It can then be resent only while the log has its record.

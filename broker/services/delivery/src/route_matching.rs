@@ -1,6 +1,6 @@
 //! Evaluates the routes of one endpoint on a page of the log, with the twins of the senders.
 //!
-//! Invariant: from feature level 4 on, [`Selector::of`] evaluates a record with the routes and the twin of the time when it was
+//! Invariant: [`Selector::of`] evaluates a record with the routes and the twin of the time when it was
 //! stored. The same records therefore match whenever, and on whichever node, they are read. If the history has had no room for
 //! those routes or that twin, the record isn't evaluated, and its only output has a defect.
 
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_devices::{DeviceKey, FleetAnswer, FleetAsk, Request, TwinAt, twin_history};
+use fleetline_devices::{DeviceKey, FleetAsk, Request, twin_history};
 use fleetline_hub::devices::hub::{DeviceHub, answered};
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::HubError;
@@ -17,7 +17,7 @@ use fleetline_routes::setting::Source;
 use fleetline_routes::{Counts, Inputs, Message, Origin, Output, Rules, Scope};
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::page::Page;
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -140,10 +140,9 @@ impl<'a> Selector<'a> {
         }
     }
 
-    /// Applies to each record the routes of its time. Without a history, those are the `current` rules.
+    /// Applies to each record the routes of its time. The `current` rules stand in for routes that the history has lost.
     pub(crate) fn of(reader: &'a Reader, current: &'a Rules) -> Selector<'a> {
-        let births = reader.history.as_ref().and_then(|history| history.births.as_ref());
-        let births = births.map_or(BirthSource::Unavailable, BirthSource::Recorded);
+        let births = reader.history.births.as_ref().map_or(BirthSource::Unavailable, BirthSource::Recorded);
         let windows = Some(&reader.windows);
         Selector {
             reader: Some(reader),
@@ -352,7 +351,7 @@ fn twin_source(rules: &Rules, message: &Message) -> TwinSource {
         .map_or(TwinSource::None, |(device, module)| TwinSource::Sender(DeviceKey { device, module }))
 }
 
-/// A parsed [`TwinAt`].
+/// A parsed [`fleetline_devices::TwinAt`].
 struct KnownTwin {
     twin: Option<Value>,
     until: u64,
@@ -383,11 +382,9 @@ impl Twins<'_> {
         firsts.retain(|key, offset| !self.covers(key, Offset(*offset)));
         let mut wanted: Vec<(DeviceKey, u64)> = firsts.into_iter().collect();
         while !wanted.is_empty() {
-            let found = if self.devices.supports(Feature::RouteHistory) {
-                self.ask(FleetAsk::twins_at(wanted.clone())).await?.twins_at
-            } else {
-                self.current(&wanted).await?
-            };
+            let request = Request::Fleet(FleetAsk::twins_at(wanted.clone()));
+            let answer = answered(self.devices.ask(self.partition, request).await?).map_err(hub_error)?;
+            let found = answer.fleet.unwrap_or_default().twins_at;
             if found.is_empty() || found.len() > wanted.len() {
                 return Err(HubError::Internal("the leader has answered with other twins".to_owned()));
             }
@@ -400,27 +397,6 @@ impl Twins<'_> {
             }
         }
         Ok(())
-    }
-
-    /// The current twins of the first senders. A leader of release 0.3.0 has no others.
-    async fn current(&self, senders: &[(DeviceKey, u64)]) -> Result<Vec<TwinAt>, HubError> {
-        let keys = senders.iter().map(|(key, _)| key.clone()).collect();
-        let answer = self.ask(FleetAsk::twins(keys)).await?;
-        let mut views = answer.views.into_iter().peekable();
-        let mut twins = Vec::new();
-        for (key, _) in senders {
-            if views.peek().is_none() && !answer.next.is_empty() {
-                break;
-            }
-            let twin = views.next_if(|view| view.device.key == *key).map(|view| view.twin);
-            twins.push(TwinAt { twin, until: u64::MAX, exact_from: Vec::new() });
-        }
-        Ok(twins)
-    }
-
-    async fn ask(&self, ask: FleetAsk) -> Result<FleetAnswer, HubError> {
-        let answer = self.devices.ask(self.partition, Request::Fleet(ask)).await?;
-        Ok(answered(answer).map_err(hub_error)?.fleet.unwrap_or_default())
     }
 }
 

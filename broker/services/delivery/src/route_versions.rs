@@ -1,4 +1,4 @@
-//! Records which version of the routes applies to which records of a partition, from feature level 4 on.
+//! Records which version of the routes applies to which records of a partition.
 //!
 //! The leader keeps one [`History`] for each partition, which all endpoints share. It *seals* the records that were stored while
 //! the known setting was confirmed. When the routes change, it stores them as a new version that starts after the sealed records.

@@ -18,7 +18,7 @@ use fleetline_runtime::health::{Description, Finding, Outages};
 use fleetline_runtime::leader::{leading_term, supervise_on, wait_for};
 use fleetline_runtime::rpc::{Method, Router};
 use fleetline_runtime::{Codec, Service};
-use fleetline_types::{Feature, PartitionId, Term};
+use fleetline_types::{PartitionId, Term};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics::gauge;
@@ -63,7 +63,7 @@ enum TaskKey {
 #[derive(Clone, PartialEq)]
 enum Task {
     Prepare(Arc<ActiveEndpoint>),
-    Follow(Arc<ActiveEndpoint>, PartitionId, Origin, Term, Option<Arc<History>>),
+    Follow(Arc<ActiveEndpoint>, PartitionId, Origin, Term, Arc<History>),
     Record(Arc<History>),
     /// The last value rises whenever an endpoint or another owner is removed.
     Clean(PartitionId, Term, u64),
@@ -239,23 +239,22 @@ impl Delivery {
         for endpoint in &endpoints {
             tasks.insert(TaskKey::Prepare(endpoint.name.clone()), Task::Prepare(endpoint.clone()));
         }
-        let has_history = settings.version(&ROUTING) > 0 && self.devices.supports(Feature::RouteHistory);
         let mut histories = self.histories.lock();
         let mut previous = std::mem::take(&mut *histories);
         for (partition, origin) in partitions::all(&*self.cluster) {
             let Some(term) = leading_term(&*self.devices, partition) else { continue };
             tasks.insert(TaskKey::Clean(partition), Task::Clean(partition, term, version));
-            let history = has_history.then(|| {
+            if settings.version(&ROUTING) == 0 {
+                continue;
+            }
+            let history =
                 previous.remove(&partition).filter(|known| known.term == term).unwrap_or_else(|| {
                     let changes = self.history_changes.clone();
                     History::new(self.cluster.clone(), partition, origin.clone(), term, changes)
-                })
-            });
-            if let Some(history) = &history {
-                histories.insert(partition, history.clone());
-                tasks.insert(TaskKey::Record(partition), Task::Record(history.clone()));
-            }
-            let index = history.as_ref().map(|history| history.index()).unwrap_or_default();
+                });
+            histories.insert(partition, history.clone());
+            tasks.insert(TaskKey::Record(partition), Task::Record(history.clone()));
+            let index = history.index();
             for endpoint in &endpoints {
                 let is_listed = index.listing(&endpoint.name, endpoint.generation).is_some();
                 if is_listed {

@@ -46,7 +46,7 @@ const RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_s
 /// Where a selection gets its birth messages.
 #[derive(Clone, Copy)]
 pub(crate) enum BirthSource<'a> {
-    /// This node doesn't know yet that the feature level allows recording them.
+    /// The partition has no MQTT topics, or the selection has no reader.
     Unavailable,
     Recorded(&'a Births),
     Trial(&'a TrialBirths),

@@ -1,4 +1,4 @@
-//! An in-memory hub at the newest feature level, with the delivery service on each node.
+//! An in-memory hub, with the delivery service on each node.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,6 +21,7 @@ use fleetline_routes::setting::{self, ROUTING};
 use fleetline_routes::{Message, Origin, Output};
 use fleetline_runtime::Services;
 use fleetline_runtime::health::Finding;
+use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
 use fleetline_types::utc::format_time;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
@@ -46,28 +47,22 @@ const HOST: &str = "hub.example";
 /// When the outputs of [`output`] were enqueued.
 const ENQUEUED: TimestampMs = TimestampMs(1_795_500_938_000);
 
-/// A hub at feature level 1 with the default policies and one topic partition. Node 1 leads all partitions.
-pub(crate) fn hub_before_upgrade(nodes: u64, partitions: u32) -> Arc<MemoryHub> {
+/// A hub with the default policies and one topic partition. Node 1 leads all partitions.
+pub(crate) fn memory_hub(nodes: u64, partitions: u32) -> Arc<MemoryHub> {
     let settings = HubSettings {
         host_name: HOST.into(),
         host_names: vec![HOST.into()],
         policies: default_policies(|| KEY.to_owned()),
         ..HubSettings::default()
     };
-    MemoryHub::new(MemoryOptions {
+    let hub = MemoryHub::new(MemoryOptions {
         nodes,
         partitions,
         topics: 1,
         settings,
         events_flow: true,
         ..MemoryOptions::default()
-    })
-}
-
-/// The same hub at feature level 3.
-pub(crate) fn memory_hub(nodes: u64, partitions: u32) -> Arc<MemoryHub> {
-    let hub = hub_before_upgrade(nodes, partitions);
-    hub.raise_level(3);
+    });
     hub.put(PARTITIONS_SETTING, "1");
     hub
 }
@@ -132,8 +127,8 @@ pub(crate) async fn until(mut condition: impl AsyncFnMut() -> bool) {
 fn bridges(devices: Arc<dyn DeviceHub>) -> Arc<OwnerKind> {
     OwnerKind::new(devices.clone(), "bridge", move || {
         let settings = devices.settings();
-        let names = settings.mqtt_bridges.keys().cloned().collect();
-        OwnerNames { version: settings.mqtt_bridges_version, names, kept_prefixes: Vec::new() }
+        let names = settings.get(&MQTT_BRIDGES).keys().cloned().collect();
+        OwnerNames { version: settings.version(&MQTT_BRIDGES), names, kept_prefixes: Vec::new() }
     })
 }
 
@@ -183,8 +178,7 @@ impl World {
         assert_eq!(ROUTING.problems(&routing), []);
         let mut value = ROUTING.to_stored(routing, &current);
         setting::stamp(&mut value, &current, self.hub.now_ms());
-        let level = self.hub.release.lock().level;
-        setting::stamp_created(&mut value, &current, self.hub.settings().version(&ROUTING), level);
+        setting::stamp_created(&mut value, &current, self.hub.settings().version(&ROUTING));
         self.hub.put(ROUTING.name, value.to_string());
     }
 

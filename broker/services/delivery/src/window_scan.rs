@@ -58,7 +58,7 @@ enum Phase {
 /// The windows of one length in one partition.
 pub(crate) struct Scan<'a> {
     pub(crate) windows: &'a Windows,
-    /// Finds the rules of each record. Without it, or without a history, `current` applies.
+    /// Finds the rules of each record. Without it, `current` applies.
     pub(crate) reader: Option<&'a Reader>,
     pub(crate) current: &'a Rules,
     pub(crate) births: BirthSource<'a>,

@@ -10,7 +10,7 @@ use fleetline_routes::Window;
 use fleetline_routes::setting::ROUTING;
 use fleetline_runtime::lag::Lag;
 use fleetline_types::utc::format_time;
-use fleetline_types::{Feature, Offset, TimestampMs};
+use fleetline_types::{Offset, TimestampMs};
 use fleetline_values::parse_time;
 use http::StatusCode;
 use serde::Deserialize;
@@ -118,7 +118,6 @@ async fn store(delivery: &Delivery, name: &str, value: &Value, version: u64) -> 
 pub(super) async fn pause(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
     delivery.cluster.latest_settings().await?;
-    delivery.devices.require(Feature::RouteHistory, "pausing needs")?;
     set_paused(&delivery, &endpoint.name, true).await?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
@@ -176,9 +175,6 @@ pub(super) async fn validate(delivery: Arc<Delivery>, request: RestRequest) -> R
 /// `POST /routing/endpoints/{name}/skip`.
 pub(super) async fn skip(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let name = delivery.named_outbox(request.params.get("name")).await?.name().to_owned();
-    if split_name(&name).is_some() {
-        delivery.devices.require(Feature::WaitingSenders, "skipping needs")?;
-    }
     let has_own_follower = |endpoint: Arc<ActiveEndpoint>| {
         matches!(endpoint.plan().pipeline, Ok(Pipeline { target: Target::Own(_), .. }))
     };

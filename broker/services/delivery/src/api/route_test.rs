@@ -12,7 +12,7 @@ use fleetline_hub::viewer::Viewer;
 use fleetline_routes::setting::{self, BuiltIn, ROUTING, Routing};
 use fleetline_routes::{FALLBACK_ROUTE, Origin, Output, Rules, testing};
 use fleetline_runtime::page::Page;
-use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -41,7 +41,6 @@ const OMITTED_BODY: &str = r#""(not shown, because of the node's memory limit)""
 
 /// `POST /routing/routes/$testall`.
 pub(super) async fn all_routes(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
-    delivery.devices.require(Feature::Routes, "routes need")?;
     let body = request.read_body(BODY_BYTES_MAX).await?;
     let settings = delivery.devices.settings();
     let now = TimestampMs(delivery.devices.now_ms());
@@ -51,7 +50,6 @@ pub(super) async fn all_routes(delivery: Arc<Delivery>, mut request: RestRequest
 
 /// `POST /routing/routes/$testnew`.
 pub(super) async fn new_route(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
-    delivery.devices.require(Feature::Routes, "routes need")?;
     let body = request.read_body(BODY_BYTES_MAX).await?;
     let result = testing::test_new(&body, TimestampMs(delivery.devices.now_ms()));
     Ok(json_response(StatusCode::OK, &result.map_err(RestError::invalid)?))
@@ -247,7 +245,6 @@ impl Trial<'_> {
 
 /// `POST /routing/test`.
 pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
-    delivery.devices.require(Feature::Routes, "routes need")?;
     let question: Question = read_json(&mut request).await?;
     let settings = delivery.devices.settings();
     let now_ms = delivery.devices.now_ms();

@@ -8,7 +8,6 @@ use fleetline_hub::http::rest::{RestRequest, RestResult, json_response};
 use fleetline_hub::outbound;
 use fleetline_routes::setting::{BUILT_IN, BuiltIn, ROUTING, Routing, Source};
 use fleetline_routes::{FALLBACK_ROUTE, Rules};
-use fleetline_types::Feature;
 use fleetline_types::utc::format_http_date;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -83,7 +82,6 @@ impl Reports {
 
 /// `GET /routing/status`.
 pub(super) async fn all(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
-    delivery.devices.require(Feature::Routes, "routes need")?;
     let mut reports = Reports::collect(&delivery).await.seen_by(&delivery, &request.principal);
     let settings = delivery.devices.settings();
     let routes = routes(settings.get(&ROUTING), &reports);
@@ -194,7 +192,6 @@ pub(super) async fn one(delivery: Arc<Delivery>, request: RestRequest) -> RestRe
 
 /// `GET /routingEndpointsHealth`. Azure's SDKs expect the times as HTTP dates.
 pub(super) async fn azure_health(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
-    delivery.devices.require(Feature::Routes, "routes need")?;
     let mut reports = Reports::collect(&delivery).await.seen_by(&delivery, &request.principal);
     let now_ms = delivery.devices.now_ms();
     let describe = |endpoint: &Arc<ActiveEndpoint>| {

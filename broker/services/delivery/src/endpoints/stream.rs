@@ -20,7 +20,7 @@ use fleetline_routes::setting::StreamTarget;
 use fleetline_routes::{Origin, Output};
 use fleetline_topics::message::property;
 use fleetline_topics::stream_copy;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 
 use super::copied::SPREAD_OUTPUTS_MAX;
 use super::copies::{self, Copies};
@@ -43,10 +43,6 @@ impl StreamDestination {
             name: setting.stream.clone(),
             has_kafka_partitioner: setting.kafka_partitioner,
         }
-    }
-
-    fn keeps_mqtt(&self) -> bool {
-        self.context.cluster.devices().supports(Feature::MqttCopies)
     }
 
     /// Finds the stream. Only the stream of the built-in endpoint is created if it is missing.
@@ -81,8 +77,7 @@ impl Destination for StreamDestination {
 
     fn inspect(&self, output: &Output) -> Result<(), Unfit> {
         let mut builder = BatchBuilder::default().with_large_records();
-        push_copy(&mut builder, output, &[1], self.keeps_mqtt())
-            .map_err(|error| Unfit::Refused(error.to_string()))
+        push_copy(&mut builder, output, &[1]).map_err(|error| Unfit::Refused(error.to_string()))
     }
 
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
@@ -97,10 +92,8 @@ impl Destination for StreamDestination {
                 .or_default()
                 .push(at);
         }
-        let keeps_mqtt = self.keeps_mqtt();
-        let push = |builder: &mut BatchBuilder, at: usize, hops: &[u8]| {
-            push_copy(builder, &batch.outputs[at], hops, keeps_mqtt)
-        };
+        let push =
+            |builder: &mut BatchBuilder, at: usize, hops: &[u8]| push_copy(builder, &batch.outputs[at], hops);
         let copies = Copies { context: &self.context, batch, push: &push };
         copies.store(targets).await
     }
@@ -148,13 +141,8 @@ fn is_outdated(number: u8, output: &Output) -> bool {
     }
 }
 
-/// With `keeps_mqtt`, the copy of an MQTT message has all that routes can read of the original.
-fn push_copy(
-    builder: &mut BatchBuilder,
-    output: &Output,
-    hops: &[u8],
-    keeps_mqtt: bool,
-) -> Result<(), PushError> {
+/// The copy of an MQTT message has all that routes can read of the original.
+fn push_copy(builder: &mut BatchBuilder, output: &Output, hops: &[u8]) -> Result<(), PushError> {
     let record = &output.message.record;
     let id;
     let options;
@@ -166,7 +154,7 @@ fn push_copy(
         system.push((SystemProperty::MessageSource.number(), TOPICS_SOURCE.as_bytes()));
         system.push((SystemProperty::MessageId.number(), id.as_bytes()));
         system.extend(record.system_slices().filter_map(from_mqtt));
-        if keeps_mqtt && let Some((qos, retain)) = output.message.mqtt_options() {
+        if let Some((qos, retain)) = output.message.mqtt_options() {
             options = [qos, u8::from(retain)];
             system.push((MQTT_OPTIONS, options.as_slice()));
             let is_kept =

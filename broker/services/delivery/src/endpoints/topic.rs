@@ -48,8 +48,7 @@ impl TopicDestination {
             return Err(format!("an MQTT message has at most {USER_PROPERTIES_MAX} user properties"));
         }
         let topic = self.template.render_topic(output)?;
-        let level = || self.context.cluster.devices().feature_level();
-        check_topic(&topic, level).map_err(|error| error.to_string())?;
+        check_topic(&topic).map_err(|error| error.to_string())?;
         Ok(topic)
     }
 }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::{ParkedId, key_prefix};
 
 const CODEC: Codec<Backlog> = Codec::json();
-/// The key is `<owner>/<hash of the sender>`. Needs `Feature::WaitingSenders`.
+/// The key is `<owner>/<hash of the sender>`.
 pub(crate) const BACKLOGS: Table<Backlog> = Table::new("route/backlog/", CODEC);
 /// The most senders that have a backlog.
 const BACKLOGS_MAX: usize = 50_000;

@@ -30,7 +30,6 @@ use super::recent_senders::RecentSenders;
 use super::slow_calls::SlowCalls;
 use super::{CLAIMS, PARKED, Parked, ParkedId, key_prefix, sender_of};
 use crate::failure::{Failure, Unfit};
-use crate::owner_name::may_park;
 use crate::progress::PartitionProgress;
 
 /// The most documents and bytes that one log entry changes.
@@ -143,11 +142,6 @@ impl Parking {
 
     fn name(&self) -> &str {
         &self.progress.endpoint.name
-    }
-
-    /// If not, a failing output stays where it is, and is retried.
-    pub(crate) fn may_park(&self) -> bool {
-        may_park(self.name(), &*self.devices)
     }
 
     pub(crate) fn id(&self, position: Position) -> ParkedId {
@@ -301,7 +295,6 @@ impl Parking {
     ) -> Sorted {
         let mut index = self.index.lock();
         let verdict_on = |index: &Index, output: &Output| match inspect(output) {
-            Err(Unfit::Refused(_)) if !self.may_park() => None,
             Err(unfit) => Some(Verdict::from(unfit)),
             Ok(()) if index.is_empty() => None,
             Ok(()) => index

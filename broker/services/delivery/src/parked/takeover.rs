@@ -16,14 +16,14 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::{Versioned, hub_error};
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 
 use super::backlog::BACKLOGS;
 use super::store::BULK_DOCUMENTS;
 use super::{PARKED, key_prefix};
 use crate::guarded_write::write_guarded;
 
-/// The key is the endpoint's name. Needs `Feature::WaitingSenders`.
+/// The key is the endpoint's name.
 pub(crate) const CREATED_VERSIONS: Table<u64> = Table::new("route/created/", Codec::json());
 
 /// The stored value until the owner is confirmed. It is lower than no version, so it causes no deletion.
@@ -38,9 +38,6 @@ pub(crate) async fn take_over(
     created_version: u64,
     is_current: impl Future<Output = bool>,
 ) -> Result<(), HubError> {
-    if created_version == 0 && !devices.supports(Feature::WaitingSenders) {
-        return Ok(());
-    }
     let Versioned { mut version, value } =
         CREATED_VERSIONS.get(devices, partition, endpoint).await.map_err(hub_error)?;
     let guard = |version: u64, owner: u64| {
@@ -65,16 +62,8 @@ pub(crate) async fn take_over(
             if value.is_none() {
                 let write =
                     CREATED_VERSIONS.write(devices, partition, endpoint, Condition::absent(), Some(&UNKNOWN));
-                version = match write.await.map_err(hub_error) {
-                    Ok(Some(version)) => version,
-                    Ok(None) => {
-                        return Err(HubError::Unavailable(format!("the parked messages of {endpoint}")));
-                    }
-                    // A full partition refuses the document until it has reached `Feature::DocumentRoom`.
-                    // Deliveries don't need it, and the next follower tries again.
-                    Err(HubError::Invalid(_)) => return Ok(()),
-                    Err(error) => return Err(error),
-                };
+                let taken = || HubError::Unavailable(format!("the parked messages of {endpoint}"));
+                version = write.await.map_err(hub_error)?.ok_or_else(taken)?;
             }
             let owner = if is_current.await { created_version } else { UNKNOWN };
             write_guarded(devices, partition, guard(version, owner), Vec::new()).await.map(drop)

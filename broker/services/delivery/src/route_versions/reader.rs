@@ -47,8 +47,7 @@ pub(crate) struct Parsed {
 pub(crate) struct Reader {
     pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) origin: Origin,
-    /// `None` below feature level 4.
-    pub(crate) history: Option<Arc<History>>,
+    pub(crate) history: Arc<History>,
     pub(crate) endpoint: Arc<str>,
     pub(crate) generation: u64,
     pub(crate) hub_name: Arc<str>,
@@ -60,20 +59,17 @@ pub(crate) struct Reader {
 impl Reader {
     /// Whether this node had every completed change of the routes after the page was read.
     pub(crate) async fn confirm(&self, page: &Page) -> Result<bool, HubError> {
-        match &self.history {
-            Some(history) => history.confirm(page.end).await,
-            None => Ok(self.devices.try_leased_settings().await.is_some()),
-        }
+        self.history.confirm(page.end).await
     }
 
-    /// Whether the endpoint has or had a route for this partition; `None` if there is no history of that.
+    /// Whether the endpoint has or had a route for this partition; `None` until the history lists the endpoint.
     pub(crate) fn is_routed(&self) -> Option<bool> {
-        Some(self.history.as_ref()?.index().listing(&self.endpoint, self.generation)?.is_routed)
+        Some(self.history.index().listing(&self.endpoint, self.generation)?.is_routed)
     }
 
     /// The rules for the first of these records, which the caller has seen in the log.
     pub(crate) async fn span(&self, records: Range<Offset>) -> Result<Span, HubError> {
-        let Some(history) = &self.history else { return Ok(Span::CURRENT) };
+        let history = &self.history;
         let index = history.index_for(records.end).await?;
         let listing = index.listing(&self.endpoint, self.generation);
         let Some(found) = listing.and_then(|listing| index.find(listing, records.start)) else {

@@ -3,8 +3,7 @@
 //! A sender behind a bridge doesn't reconnect, so it goes on with the aliases of a birth message that the hub no longer has.
 //!
 //! Invariant: every restore and recovery notes its place, even if no route decodes Sparkplug yet. The log and the retained copies
-//! keep earlier birth messages, which a later route would find. The exception is a recovery that leaves the hub below feature
-//! level 4, which may store nothing new.
+//! keep earlier birth messages, which a later route would find.
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::Offsets;

@@ -3,7 +3,7 @@
 use fleetline_devices::{DeleteDevice, PatchTwin, PutDocument};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::named_streams::{self, StreamRetention};
-use fleetline_types::{Feature, partition_of_key};
+use fleetline_types::partition_of_key;
 
 use super::*;
 use crate::parked::{PARKED, ParkedId};
@@ -13,7 +13,6 @@ use crate::testkit::device_batch;
 fn with_history() -> (World, Arc<Mock>) {
     let mock = Mock::new(Limits::default());
     let world = world_with(&mock, 2, 1);
-    world.hub.raise_level(Feature::RouteHistory.level());
     (world, mock)
 }
 
@@ -116,7 +115,6 @@ async fn a_file_keeps_its_messages_when_twins_and_routes_change_during_its_perio
     let options =
         DeliveryOptions { files_folder: Some(root.path().to_owned()), ..DeliveryOptions::default() };
     let world = World::on(memory_hub(1, 1), 1, options);
-    world.hub.raise_level(Feature::RouteHistory.level());
     let files = |name: &str| {
         std::fs::create_dir(root.path().join(name)).unwrap();
         json!({
@@ -298,13 +296,6 @@ async fn the_history_ends_with_its_records_and_its_endpoints() {
     until(async || documents("route-history/routes/") == 1).await;
     world.configure(json!({}));
     until(async || documents("route-history/") + documents("twin-history/") == 0).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn pausing_needs_the_feature_level() {
-    let (world, _) = start(Limits::default(), 1);
-    let (status, error) = world.request(2, "POST", "/hub/routing/endpoints/out/pause", Value::Null).await;
-    assert!(status == 400 && error.to_string().contains("feature level 4"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

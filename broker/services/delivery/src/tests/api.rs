@@ -3,31 +3,15 @@
 use fleetline_devices::PatchTwin;
 use fleetline_hub::http::rest::{Endpoint, RestApi};
 use fleetline_hub::manual::check_routes;
-use fleetline_types::Feature;
 
 use super::*;
 use crate::Delivery;
 use crate::api::ResourceManager;
-use crate::testkit::hub_before_upgrade;
 
 #[test]
 fn the_manual_has_all_routes() {
     let own = Delivery::ROUTES.iter().map(|Endpoint(route, _)| route);
     check_routes("delivery", own.chain(ResourceManager::ROUTES.iter().map(|Endpoint(route, _)| route)));
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_api_needs_the_feature_level() {
-    let world = World::on(hub_before_upgrade(1, 1), 1, DeliveryOptions::default());
-    for (method, path) in
-        [("GET", "/routing/status"), ("POST", "/routing/endpoints/x/replay"), ("POST", "/routing/test")]
-    {
-        let (status, error) = world.request(1, method, path, Value::Null).await;
-        assert!(
-            status == 400 && error.to_string().contains("fleetline cluster upgrade finish"),
-            "{path}: {error}"
-        );
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -151,7 +135,6 @@ async fn routes_are_tested_on_stored_messages() {
 async fn a_test_of_routes_cannot_guess_hidden_secrets() {
     const URL: &str = "https://hub.example/updates/7/pump?sig=hunter2";
     let world = world_with(&Mock::new(Limits::default()), 1, 1);
-    world.hub.raise_level(Feature::RouteWindows.level());
     world.hub.set(|settings| {
         let mut policy = settings.policies["service"].clone();
         policy.actions = ["routes/read", "events/read", "twins/read"].map(String::from).into();

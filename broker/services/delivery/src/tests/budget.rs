@@ -1,13 +1,10 @@
 //! What failures cost: the calls that a failing destination gets, and the batches of a sender with refused messages.
 
-use fleetline_types::Feature;
-
 use super::*;
 
 async fn start_isolating(limits: Limits, partitions: u32, route: Value) -> (World, Arc<Mock>) {
     let mock = Mock::new(Limits { call_timeout: Some(Duration::from_secs(1)), ..limits });
     let world = world_with(&mock, 2, partitions);
-    world.hub.raise_level(Feature::WaitingSenders.level());
     world.configure(routing(route));
     sleep(Duration::from_secs(1)).await;
     (world, mock)

@@ -2,7 +2,7 @@
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_routes::setting::{DataRules, ROUTING};
-use fleetline_types::{FEATURE_LEVEL, Term};
+use fleetline_types::Term;
 
 use super::*;
 use crate::call_limits::Outlet;
@@ -23,7 +23,6 @@ async fn a_backlog_of_earlier_routes_keeps_the_data_rules_of_its_endpoint() {
         }
     };
     let hub = memory_hub(1, 1);
-    hub.raise_level(FEATURE_LEVEL);
     let world = World::with_opener(hub, 1, DeliveryOptions::default(), Arc::new(opener));
     let configure = |condition: &str, field: &str, value: Value| {
         let mut routing = routing(json!({ "condition": condition, "select": "$body.v, 1 AS n" }));

@@ -1,7 +1,6 @@
 //! Outages and refused messages, while no sender waits apart from the others.
 
 use fleetline_hub::memory::Fate;
-use fleetline_types::Feature;
 
 use super::*;
 
@@ -129,20 +128,17 @@ async fn too_many_parked_messages_stop_the_follower() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_that_cause_server_errors_are_retried_later() {
-    for level in [3, Feature::WaitingSenders.level()] {
-        let mock = Mock::new(one_by_one());
-        let world = world_with(&mock, 2, 1);
-        world.hub.raise_level(level);
-        world.configure(routing(json!({})));
-        sleep(Duration::from_secs(1)).await;
-        mock.fail_on("poison", Failure::Suspect("500".into()));
-        send_all(&world.hub, "d", &["1", "poison 2", "poison 3", "4", "5"]);
-        mock.expect(&["1", "4", "5"]).await;
-        let status = world.status("out").await;
-        assert_eq!((&status["retrying"], &status["deadLetters"]), (&json!(2), &json!(0)), "{status}");
-        mock.accept_all();
-        mock.expect(&["1", "4", "5", "poison 2", "poison 3"]).await;
-    }
+    let mock = Mock::new(one_by_one());
+    let world = world_with(&mock, 2, 1);
+    world.configure(routing(json!({})));
+    sleep(Duration::from_secs(1)).await;
+    mock.fail_on("poison", Failure::Suspect("500".into()));
+    send_all(&world.hub, "d", &["1", "poison 2", "poison 3", "4", "5"]);
+    mock.expect(&["1", "4", "5"]).await;
+    let status = world.status("out").await;
+    assert_eq!((&status["retrying"], &status["deadLetters"]), (&json!(2), &json!(0)), "{status}");
+    mock.accept_all();
+    mock.expect(&["1", "4", "5", "poison 2", "poison 3"]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,7 +167,6 @@ async fn the_message_to_try_next_can_be_in_a_later_page() {
 async fn an_ordered_endpoint_waits_for_an_operator_but_only_in_that_partition() {
     let mock = Mock::new(Limits { is_ordered: true, ..one_by_one() });
     let world = world_with(&mock, 2, 2);
-    world.hub.raise_level(Feature::WaitingSenders.level());
     world.configure(routing(json!({})));
     sleep(Duration::from_secs(1)).await;
     mock.fail_on("poison", Failure::Suspect("500".into()));

@@ -2,7 +2,6 @@
 
 use fleetline_devices::PutDocument;
 use fleetline_hub::cluster::Cluster;
-use fleetline_types::Feature;
 
 use super::*;
 
@@ -18,7 +17,6 @@ async fn make_full(hub: &Arc<MemoryHub>, partition: PartitionId) {
 async fn a_new_route_delivers_and_stores_its_checkpoint_and_dead_letters() {
     let mock = Mock::new(Limits::default());
     let world = world_with(&mock, 2, 1);
-    world.hub.raise_level(Feature::DocumentRoom.level());
     make_full(&world.hub, PartitionId(0)).await;
     world.configure(routing(json!({})));
     mock.fail_on("bad", Failure::refused("400"));
@@ -36,7 +34,6 @@ async fn a_new_route_delivers_and_stores_its_checkpoint_and_dead_letters() {
 #[tokio::test(start_paused = true)]
 async fn a_new_route_stores_its_position_in_a_full_stream() {
     let world = World::new(1, 1);
-    world.hub.raise_level(Feature::DocumentRoom.level());
     let target = world.hub.create_stream("copies", 1).partition(0).unwrap();
     make_full(&world.hub, PartitionId(0)).await;
     make_full(&world.hub, target).await;

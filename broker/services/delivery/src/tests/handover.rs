@@ -1,7 +1,6 @@
 //! Deliveries at a planned stop or leader transfer.
 
 use fleetline_runtime::leader::leading_term;
-use fleetline_types::Feature;
 
 use super::*;
 
@@ -11,7 +10,6 @@ const MESSAGES: usize = 4;
 /// Each device's messages are together in the log, so the lanes are far ahead of the checkpoint.
 fn start_with_backlog(limits: Limits) -> (World, Arc<Mock>) {
     let (world, mock) = start(limits, 1);
-    world.hub.raise_level(Feature::RunRepairs.level());
     *mock.delay.lock() = Duration::from_secs(3);
     for at in 0..DEVICES * MESSAGES {
         send(&world.hub, &format!("d{}", at / MESSAGES), &format!("{at:02}"));

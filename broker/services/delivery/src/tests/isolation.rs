@@ -7,7 +7,7 @@ use fleetline_hub::grid::guid_of;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::Position;
-use fleetline_types::{Feature, Offset, Term};
+use fleetline_types::{Offset, Term};
 
 use super::*;
 use crate::call_limits::Outlet;
@@ -163,7 +163,6 @@ async fn start_faulty(limits: Limits, part: &'static str, fault: Fault) -> (Worl
     let opener =
         move |_: Context, _: &EndpointKind| -> Result<Sink, String> { Ok(Sink::Batches(opened.clone())) };
     let hub = memory_hub(2, 1);
-    hub.raise_level(Feature::WaitingSenders.level());
     let world = World::with_opener(hub, 2, DeliveryOptions::default(), Arc::new(opener));
     world.configure(routing(json!({})));
     sleep(Duration::from_secs(1)).await;
@@ -577,7 +576,6 @@ async fn a_hanging_retry_does_not_lock_the_position() {
 async fn a_server_error_does_not_hold_up_the_queue_of_its_sender() {
     let mock = Mock::new(one_by_one());
     let world = world_with(&mock, 2, 1);
-    world.hub.raise_level(Feature::WaitingSenders.level());
     world.configure(routing(json!({})));
     sleep(Duration::from_secs(1)).await;
     mock.fail_on("poison", Failure::Suspect("500".into()));

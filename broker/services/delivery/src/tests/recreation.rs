@@ -3,26 +3,20 @@
 use std::future::ready;
 
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::memory::Fate;
-use fleetline_hub::stream::HubError;
 use fleetline_routes::setting::ROUTING;
-use fleetline_types::Feature;
 
 use super::*;
 use crate::parked::takeover::{CREATED_VERSIONS, take_over};
 
-const LEVEL: u32 = Feature::WaitingSenders.level();
-
-/// A hub in which the message "old" waits for an endpoint that was created at this feature level.
-async fn with_waiting_message(level: u32) -> (World, Arc<Mock>) {
+/// A hub in which the message "old" waits for an endpoint. Endpoints that release 0.3.0 stored have no `createdVersion`.
+async fn with_waiting_message(has_created_version: bool) -> (World, Arc<Mock>) {
     let mock = Mock::new(Limits::default());
     let world = world_with(&mock, 2, 1);
-    if level == LEVEL {
-        world.hub.raise_level(LEVEL);
-    }
     world.configure(routing(json!({})));
-    if level < LEVEL {
-        world.hub.raise_level(LEVEL);
+    if !has_created_version {
+        let mut stored = world.hub.settings().json(&ROUTING);
+        stored["endpoints"]["out"].as_object_mut().unwrap().remove("createdVersion").unwrap();
+        world.hub.put(ROUTING.name, stored.to_string());
     }
     sleep(Duration::from_secs(1)).await;
     mock.fail_on("old", Failure::endpoint("404"));
@@ -58,8 +52,8 @@ async fn expect_after_repair(world: &World, mock: &Mock, expected: &[&str]) {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_messages_outlast_replays_and_changes() {
-    for level in [LEVEL - 1, LEVEL] {
-        let (world, mock) = with_waiting_message(level).await;
+    for has_created_version in [false, true] {
+        let (world, mock) = with_waiting_message(has_created_version).await;
         raise_generation(&world);
         sleep(Duration::from_secs(3)).await;
         assert_eq!(post(&world, "replay", json!({ "sinceMs": 1000 })).await.0, 200);
@@ -72,8 +66,8 @@ async fn waiting_messages_outlast_replays_and_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_recreated_endpoint_inherits_nothing() {
-    for (level, is_replayed) in [(LEVEL - 1, false), (LEVEL, false), (LEVEL, true)] {
-        let (world, mock) = with_waiting_message(level).await;
+    for (has_created_version, is_replayed) in [(false, false), (true, false), (true, true)] {
+        let (world, mock) = with_waiting_message(has_created_version).await;
         recreate(&world);
         if is_replayed {
             raise_generation(&world);
@@ -84,7 +78,7 @@ async fn a_recreated_endpoint_inherits_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_with_outdated_settings_causes_no_deletion() {
-    let (world, _mock) = with_waiting_message(LEVEL).await;
+    let (world, _mock) = with_waiting_message(true).await;
     let (devices, partition) = (world.hub.node(2).devices(), PartitionId(0));
     let created = world.hub.settings().get(&ROUTING).endpoints["out"].created_version.unwrap();
     // The node froze after its settings were confirmed.
@@ -110,21 +104,8 @@ async fn a_node_with_outdated_settings_causes_no_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_endpoint_starts_in_a_partition_without_room_for_its_version() {
-    let hub = memory_hub(1, 1);
-    hub.raise_level(LEVEL);
-    let (devices, partition) = (hub.node(1).devices(), PartitionId(0));
-    let full = HubError::Invalid("a partition has at most 1000000 documents".to_owned());
-    for (fate, expected) in [(Fate::refused(full), None), (Fate::done(), Some(7))] {
-        hub.asks.next(fate);
-        take_over(&*devices, partition, "out", 7, ready(true)).await.unwrap();
-        assert_eq!(CREATED_VERSIONS.get(&*devices, partition, "out").await.unwrap().value, expected);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_restore_deletes_no_waiting_message() {
-    let (world, _mock) = with_waiting_message(LEVEL).await;
+    let (world, _mock) = with_waiting_message(true).await;
     // The entry that raised the stored version was lost.
     CREATED_VERSIONS.upsert(&*world.hub.node(1).devices(), PartitionId(0), "out", &0).await.unwrap();
     let world = world.restore();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_routes::Position;
-use fleetline_types::{Feature, Term};
+use fleetline_types::Term;
 
 use super::*;
 use crate::failure_budget::{Budget, SHARED_PAUSE_MAX, SPARE_TOKENS, TOKEN_INTERVAL, TOKENS_MAX};
@@ -248,7 +248,6 @@ async fn run_seed(seed: u64, limits: Limits) {
     let opener =
         move |_: Context, _: &EndpointKind| -> Result<Sink, String> { Ok(Sink::Batches(opened.clone())) };
     let hub = memory_hub(2, 1);
-    hub.raise_level(Feature::WaitingSenders.level());
     let world = World::with_opener(hub, 2, DeliveryOptions::default(), Arc::new(opener));
     world.configure(routing(json!({ "each": "$body.all", "select": "$item AS n" })));
     sleep(Duration::from_secs(1)).await;

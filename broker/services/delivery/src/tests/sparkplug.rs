@@ -1,7 +1,6 @@
 //! Sparkplug aliases get the names of the birth message before them, whatever happens in between.
 
 use fleetline_topics::sparkplug::certificate_of;
-use fleetline_types::Feature;
 
 use super::*;
 use crate::sparkplug_births::stored::SENDERS;
@@ -20,7 +19,6 @@ fn setting() -> Value {
 fn without_route() -> (World, Arc<Mock>) {
     let mock = Mock::new(Limits::default());
     let world = world_with(&mock, 2, 1);
-    world.hub.raise_level(Feature::RouteDecoders.level());
     (world, mock)
 }
 
@@ -292,7 +290,6 @@ async fn births_are_stored_once_and_end_with_their_records_and_routes() {
 #[tokio::test(start_paused = true)]
 async fn a_window_groups_metrics_by_the_names_of_their_time() {
     let (world, mock) = without_route();
-    world.hub.raise_level(Feature::RouteValues.level());
     let mut setting = setting();
     for (field, value) in
         [("window", "1h"), ("groupBy", "$item.name"), ("select", "$item.name, SUM($item.value) AS sum")]

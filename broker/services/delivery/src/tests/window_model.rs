@@ -4,8 +4,8 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_routes::{Origin, Rules};
 use fleetline_runtime::page::Page;
+use fleetline_types::Offset;
 use fleetline_types::utc::format_time;
-use fleetline_types::{Feature, Offset};
 
 use super::*;
 use crate::route_matching::{Selection, Selector};
@@ -244,7 +244,6 @@ async fn late_messages_are_counted_unless_they_begin_a_group() {
 async fn a_stream_gets_each_window_once_whenever_the_leader_dies() {
     for failover_at in 0..MESSAGES {
         let world = World::new(2, 1);
-        world.hub.raise_level(Feature::RouteWindows.level());
         let partition = world.hub.create_stream("rows", 1).partition(0).unwrap();
         world.configure(setting());
         let mut sent = Vec::new();

@@ -2,7 +2,6 @@
 
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
-use fleetline_types::Feature;
 use fleetline_types::utc::format_time;
 
 use super::*;
@@ -21,7 +20,6 @@ async fn seconds(count: u64) {
 async fn at_full_hour(setting: Value) -> (World, Arc<Mock>) {
     let mock = Mock::new(Limits::default());
     let world = world_with(&mock, 2, 1);
-    world.hub.raise_level(Feature::RouteWindows.level());
     world.hub.advance(3_599_000 - world.hub.now_ms() % 3_600_000);
     world.configure(setting);
     seconds(1).await;

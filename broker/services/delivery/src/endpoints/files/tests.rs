@@ -123,7 +123,6 @@ async fn a_file_holds_the_matches_of_one_period_also_in_a_backlog() {
 #[tokio::test(start_paused = true)]
 async fn a_window_that_is_longer_than_the_period_is_written_once() {
     let lake = Lake::new();
-    lake.world.hub.raise_level(fleetline_types::Feature::RouteWindows.level());
     let mut setting = routing();
     setting["routes"][0]["window"] = json!("1m");
     setting["routes"][0]["select"] = json!("SUM($body.n) AS n");
@@ -140,7 +139,6 @@ async fn a_window_that_is_longer_than_the_period_is_written_once() {
 #[tokio::test(start_paused = true)]
 async fn an_open_parquet_file_keeps_the_columns_of_a_disabled_route() {
     let lake = Lake::new();
-    lake.world.hub.raise_level(fleetline_types::Feature::RouteHistory.level());
     let mut setting = routing();
     setting["routes"][0]["select"] = json!("$body.n");
     setting["endpoints"]["lake"]["encoding"] = json!("parquet");
@@ -270,7 +268,7 @@ async fn a_folder_needs_the_node_option() {
 
 #[test]
 fn the_number_of_a_name_precedes_its_extension() {
-    let minute = fleetline_types::utc::parse_time("2026-03-04T05:06:59Z").unwrap() / 60_000;
+    let minute = fleetline_values::parse_time("2026-03-04T05:06:59Z").unwrap() / 60_000;
     let format = "x/{iothub}/{partition}/{YYYY}/{MM}/{DD}/{HH}.{mm}.avro";
     assert_eq!(file_name(format, "hub", PartitionId(3), minute, 0), "x/hub/3/2026/03/04/05.06.avro");
     assert_eq!(file_name(format, "hub", PartitionId(3), minute, 2), "x/hub/3/2026/03/04/05.06_2.avro");

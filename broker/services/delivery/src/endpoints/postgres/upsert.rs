@@ -6,7 +6,7 @@
 //!
 //! | Elements of `fleetline_version` | Content |
 //! |---|---|
-//! | 1 to 4 | The version of the row's newest message. Release 0.4.0 writes only these, and can share a table with this release. |
+//! | 1 to 4 | The version of the row's newest message. A row that release 0.4.0 wrote has only these. |
 //! | 5 to 10 | The stamp of the columns that aren't null and have no entry. It is that of the row before it had entries. |
 //! | Seven for each written column | Its entry: the ID of the column, and the stamp of its value. They are sorted by ID. |
 //!

@@ -134,16 +134,11 @@ async fn routes_read_the_topic_and_the_client_of_a_copy() {
     let destination = destination(context(&hub, "e"));
     let system = [(property::CLIENT, b"meter".as_slice())];
     let record = RecordRef { device: b"site/b", system: &system, ..RecordRef::default() }.alone().unwrap();
-    destination.deliver(batch(&[with_record(0, Origin::Topics, record.clone())])).await.unwrap();
-    hub.raise_level(Feature::MqttCopies.level());
-    destination.deliver(batch(&[with_record(1, Origin::Topics, record)])).await.unwrap();
-    let copies = hub.records_in(partition);
-    let render = |template: &str, at: usize| {
-        let copy = with_record(0, Origin::Stream("copies".into()), copies[at].clone());
-        Template::parse(template).unwrap().render(&copy).ok()
-    };
-    assert_eq!((render("${$topic[1]}", 0).as_deref(), render("${$clientId}", 0)), (Some("b"), None));
-    let all = render("${$topic} ${$clientId} ${$qos} ${$retain}", 1);
+    destination.deliver(batch(&[with_record(0, Origin::Topics, record)])).await.unwrap();
+    let copy = with_record(0, Origin::Stream("copies".into()), hub.records_in(partition).remove(0));
+    let render = |template: &str| Template::parse(template).unwrap().render(&copy).ok();
+    assert_eq!(render("${$topic[1]}").as_deref(), Some("b"));
+    let all = render("${$topic} ${$clientId} ${$qos} ${$retain}");
     assert_eq!(all.as_deref(), Some("site/b meter 0 false"));
 }
 

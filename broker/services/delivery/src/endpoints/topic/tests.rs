@@ -30,7 +30,6 @@ impl TopicPartitions for TwoPartitions {
 
 fn setup() -> (Arc<MemoryHub>, Arc<TwoPartitions>, TopicDestination) {
     let hub = MemoryHub::new(MemoryOptions { topics: 2, ..MemoryOptions::default() });
-    hub.raise_level(3);
     let topics = Arc::new(TwoPartitions::default());
     let options = Arc::new(DeliveryOptions { topics: Some(topics.clone()), ..DeliveryOptions::default() });
     let setting = TopicTarget { topic: "alarms/${site}".to_owned(), qos: 1, retain: true };
