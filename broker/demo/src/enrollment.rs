@@ -4,37 +4,17 @@
 //! the keys in the same way, and put one into each device.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use fleetline_cli::{Call, CliError, Rest};
-use fleetline_client::Client;
 use fleetline_dps::keys::GroupKey;
 use fleetline_iothub::sas::SasKey;
-use fleetline_types::Feature;
 use http::Method;
 use serde_json::json;
-use tokio::time::{sleep, timeout};
 
 use crate::{failed, retry};
 
 /// The ID of the group.
 pub(crate) const GROUP: &str = "aircraft";
-/// How long the data of an earlier release may take to reach the current feature level.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(120);
-const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Waits until the hub can store enrollments and alarms. Only a data directory of an earlier release needs this time.
-pub(crate) async fn wait_for_level(client: &Client) -> Result<(), CliError> {
-    let risen = async {
-        while !Feature::Alarms.is_enabled_at(client.admin().metadata().await?.release.level) {
-            sleep(LEVEL_POLL_INTERVAL).await;
-        }
-        Ok(())
-    };
-    timeout(LEVEL_TIMEOUT, risen)
-        .await
-        .map_err(|_| failed("the feature level of the demo's data doesn't rise"))?
-}
 
 /// Creates the group if it is missing. Returns the ID scope, and the key of each device.
 ///

@@ -230,7 +230,6 @@ async fn prepare(
     let devices = recording.devices();
     let client = ClientOptions::from_context(&context.context).map_err(failed)?;
     let client = Client::connect(client).await?;
-    enrollment::wait_for_level(&client).await?;
     let (scope, keys) = enrollment::ensure(&mut rest, &devices).await?;
     step.done(&format!(
         "{} aircraft provision themselves before each flight, through the enrollment group {}",

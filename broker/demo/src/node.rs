@@ -76,7 +76,7 @@ pub(crate) async fn node(args: &DemoArgs, metrics: Metrics) -> Result<Started, C
         // The aircraft send at the same moments. With one partition, their messages share log entries, syncs and
         // function calls, which cost far more than the messages themselves.
         config.partitions = 1;
-        // Provisioning needs the current feature level, also in the data directory of an earlier release.
+        // A demo is never rolled back, so the data directory of an earlier release gets the newest features at once.
         config.upgrade_after = Period::from_millis(0);
     });
     let config = config.map_err(|errors| CliError::Usage(format!("configuration:\n{errors}")))?;

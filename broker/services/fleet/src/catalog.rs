@@ -15,7 +15,7 @@ use fleetline_devices::{Condition, DeviceReply, GuardedBulk, Op};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::Updated;
-use fleetline_runtime::leader::{leading_term, supervise_on, wait_for};
+use fleetline_runtime::leader::{leading_term, supervise_on};
 use fleetline_runtime::retry::retry;
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{PartitionId, Term};
@@ -111,7 +111,6 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Catalog<T> {
 
     /// Keeps this node's copy current. Never returns.
     pub(crate) async fn follow(&self) {
-        wait_for(&*self.fleet.cluster, || self.fleet.is_enabled().then_some(())).await;
         let mut notifications = self.fleet.catalog_changes.subscribe();
         loop {
             notifications.mark_unchanged();

@@ -8,13 +8,12 @@ use bytes::Bytes;
 use fleetline_devices::{DeviceReply, FleetAnswer, FleetAsk, Op, Request};
 use fleetline_hub::cluster::{Cluster, ServiceId};
 use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
-use fleetline_hub::http::rest::RestError;
 pub(crate) use fleetline_hub::search::Selected;
-use fleetline_query::{Filter, Table, UPDATE_FIELDS};
+use fleetline_query::{Filter, Table};
 use fleetline_runtime::Codec;
 use fleetline_runtime::leader::leading_term;
 use fleetline_runtime::rpc::{Method, Router};
-use fleetline_types::{Feature, PartitionId, partition_of_key};
+use fleetline_types::{PartitionId, partition_of_key};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -94,21 +93,6 @@ impl Fleet {
     /// Wall time, in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> u64 {
         self.devices.now_ms()
-    }
-
-    /// Whether the cluster's feature level allows fleet management.
-    pub(crate) fn is_enabled(&self) -> bool {
-        self.devices.supports(Feature::Fleet)
-    }
-
-    /// Refuses to store a condition with a field that some node may not know.
-    pub(crate) fn require_fields(&self, filter: &Filter) -> Result<(), RestError> {
-        for path in filter.paths() {
-            if let Some(root) = path.0.first().filter(|name| UPDATE_FIELDS.contains(&name.as_str())) {
-                self.devices.require(Feature::RolloutOperations, &format!("conditions on {root} need"))?;
-            }
-        }
-        Ok(())
     }
 
     /// The identities of a partition that match a filter, in key order. A page can be empty and still have a next key.

@@ -1,8 +1,9 @@
 //! Builds the indexes of twins, and reports their state at `GET /hub/indexes`.
 //!
 //! The setting `fleet` declares indexes. Replicas learn them from their own log, so each partition's leader proposes the list.
-//! It then has the existing twins indexed, step by step. That also builds the built-in indexes of a partition that is older
-//! than feature level 3. The position of a build is replicated, so a repeated step, a failover and a restore are harmless.
+//! It then has the existing twins indexed, step by step. That also builds the built-in indexes of a partition that
+//! release 0.2.0 or earlier created. The position of a build is replicated, so a repeated step, a failover and a restore are
+//! harmless.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_runtime::Service;
 use fleetline_runtime::leader::{leading_term, supervise};
 use fleetline_settings::definitions::fleet::FLEET;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -45,7 +46,6 @@ impl Indexes {
 
     async fn list(self: Arc<Self>) -> RestResult {
         let fleet = &self.fleet;
-        fleet.devices.require(Feature::Fleet, "indexes need")?;
         let rows = fleet.in_all_partitions(|partition| read(fleet, partition)).await?;
         let entry = |path: &str, is_built_in: bool, complete: usize| json!({ "path": path, "builtIn": is_built_in, "completePartitions": complete, "partitions": rows.len() });
         let built_in = rows.iter().filter(|row| row.built_in_complete).count();
@@ -67,7 +67,7 @@ impl Service for Indexes {
             let paths = declared(&fleet.devices.settings());
             let led =
                 |partition| Some((partition, (leading_term(&*fleet.devices, partition)?, paths.clone())));
-            fleet.partitions().filter(|_| fleet.is_enabled()).filter_map(led).collect::<BTreeMap<_, _>>()
+            fleet.partitions().filter_map(led).collect::<BTreeMap<_, _>>()
         };
         supervise(&*fleet.cluster, wanted, |partition, (_, paths)| {
             maintain(fleet.clone(), *partition, paths.clone())
@@ -144,7 +144,7 @@ mod tests {
     use fleetline_hub::memory::Fate;
 
     use super::*;
-    use crate::testkit::{World, create, hub_before_upgrade, memory_hub, until};
+    use crate::testkit::{World, create, memory_hub, until};
 
     /// The paths of the indexes that are complete.
     async fn complete(world: &World) -> Vec<String> {
@@ -171,17 +171,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn indexes_are_built_after_an_upgrade_and_follow_the_setting() {
-        let hub = hub_before_upgrade(2, 1);
+    async fn indexes_are_built_and_follow_the_setting() {
+        let hub = memory_hub(2, 1);
         (0..300).for_each(|number| create(&hub, &DeviceKey::device(format!("d{number}")), r#"{"site":"a"}"#));
         let world = World::on(hub.clone(), 2);
-        let (status, refusal) = world.request(2, "GET", "/hub/indexes", Value::Null).await;
-        assert!(
-            status == 400 && refusal.to_string().contains("fleetline cluster upgrade finish"),
-            "{refusal}"
-        );
-
-        hub.raise_level(Feature::Fleet.level());
         until(async || complete(&world).await == BUILT_IN).await;
         let query = hub.devices(PartitionId(0));
         let prefix = query.indexes().unwrap().prefix(&["tags", "site"], &json!("a")).unwrap();

@@ -1,4 +1,4 @@
-//! An in-memory hub at the newest feature level, with the services of this crate on each node. Tests pause tokio's clock.
+//! An in-memory hub, with the services of this crate on each node. Tests pause tokio's clock.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,7 +16,6 @@ use fleetline_iothub::sas::{SasKey, generate_token};
 use fleetline_iothub::topics::METHODS_FILTER;
 use fleetline_runtime::Services;
 use fleetline_runtime::health::Finding;
-use fleetline_types::Feature;
 use futures::FutureExt;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -30,8 +29,8 @@ use tokio::task::JoinSet;
 pub(crate) const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const HOST: &str = "hub.example";
 
-/// A hub at feature level 1 with the default policies. Node 1 leads all partitions.
-pub(crate) fn hub_before_upgrade(nodes: u64, partitions: u32) -> Arc<MemoryHub> {
+/// A hub with the default policies. Node 1 leads all partitions.
+pub(crate) fn memory_hub(nodes: u64, partitions: u32) -> Arc<MemoryHub> {
     let settings = HubSettings {
         host_name: HOST.into(),
         host_names: vec![HOST.into()],
@@ -45,13 +44,6 @@ pub(crate) fn hub_before_upgrade(nodes: u64, partitions: u32) -> Arc<MemoryHub> 
         events_flow: true,
         ..MemoryOptions::default()
     })
-}
-
-/// The same hub at the level of fleet management.
-pub(crate) fn memory_hub(nodes: u64, partitions: u32) -> Arc<MemoryHub> {
-    let hub = hub_before_upgrade(nodes, partitions);
-    hub.raise_level(Feature::Fleet.level());
-    hub
 }
 
 /// Creates a device or module.

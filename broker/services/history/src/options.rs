@@ -1,4 +1,4 @@
-//! [`Options`], the parts of a query that release 0.4.0 doesn't have.
+//! [`Options`], the parts of a query that turn messages into readings.
 
 use fleetline_access::route::Query as Parameters;
 use fleetline_hub::http::rest::RestError;

@@ -8,7 +8,6 @@ use std::ops::Range;
 use fleetline_access::route::Query as Parameters;
 use fleetline_hub::http::rest::RestError;
 use fleetline_topics::names::check_topic;
-use fleetline_types::FEATURE_LEVEL;
 use fleetline_types::utc::format_time;
 use fleetline_values::{parse_duration, parse_time_saturating};
 use serde::{Deserialize, Serialize};
@@ -40,8 +39,8 @@ pub(crate) struct Query {
     pub(crate) fields: Vec<String>,
     pub(crate) step_ms: Option<u64>,
     pub(crate) is_csv: bool,
-    /// Release 0.4.0 accepts a query without them.
-    #[serde(default, skip_serializing_if = "Options::is_default")]
+    /// Nodes of release 0.5.0 leave out the default options.
+    #[serde(default)]
     pub(crate) options: Options,
 }
 
@@ -168,7 +167,7 @@ pub(crate) fn parse_topic(parameters: &Parameters) -> Result<String, RestError> 
     let literal = parameters.get("topic").unwrap_or_default();
     let has_wildcard = literal.split('/').any(|level| level == "+");
     let topic = if has_wildcard { literal } else { parameters.form("topic").unwrap_or_default() };
-    check_topic(topic, || FEATURE_LEVEL)
+    check_topic(topic)
         .map_err(|error| RestError::invalid(format!("the parameter topic must name one topic: {error}")))?;
     if topic.starts_with("$hub/devices/") {
         return Err(RestError::invalid("the history of a device is at /hub/devices/{device}/history"));

@@ -1,7 +1,7 @@
 //! The service: its routes, the queue of queries, and the choice of the node that runs a query.
 //!
-//! Only a node with a replica has the index. Another node sends the query there. If no such node takes it, as in a rolling
-//! upgrade, the node scans the partition over the network.
+//! Only a node with a replica has the index. Another node sends the query there. If no such node takes it, the node
+//! scans the partition over the network.
 //!
 //! A response counts against the memory pool until its client has read it.
 
@@ -26,7 +26,7 @@ use fleetline_runtime::health::Finding;
 use fleetline_runtime::rpc::{Method, Router, ServiceId};
 use fleetline_runtime::{Codec, Service};
 use fleetline_types::utc::format_time;
-use fleetline_types::{Feature, NodeId, PartitionId, partition_of_key};
+use fleetline_types::{NodeId, PartitionId, partition_of_key};
 use http::StatusCode;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -38,7 +38,7 @@ use crate::index::span::KeyHasher;
 use crate::limits::{ADMITTED_MAX, Limits, MEMORY_WAIT, RUNNING_MAX};
 use crate::query::{Query, parse_kinds, parse_topic};
 use crate::replicas::Replicas;
-use crate::subject::{Device, Identity, Kind, Subject};
+use crate::subject::{Device, Identity, Subject};
 
 /// Runs a query on a partition of which the called node has a replica.
 const QUERY: Method<(u32, Query), Answer> =
@@ -120,9 +120,7 @@ impl History {
         let id = request.params.get("device");
         let viewer = Viewer::of_device(&request.principal, id);
         let may_read_twins = viewer.reads_twins();
-        let mut kinds = parse_kinds(&request.query, may_read_twins)?;
-        // Below the level, there are no such events, and another node may not know the kind.
-        kinds.retain(|kind| *kind != Kind::Command || devices.supports(Feature::WaitingWork));
+        let kinds = parse_kinds(&request.query, may_read_twins)?;
         let device = Device {
             id: id.to_owned(),
             module: request.query.get("module").map(str::to_owned),
@@ -190,10 +188,7 @@ impl History {
     /// Runs a query on the best node.
     async fn route(&self, partition: PartitionId, query: Query) -> Result<Answer, RestError> {
         let call = (partition.0, query);
-        // Below the level, another node may not know the options.
-        let is_portable =
-            call.1.options.is_default() || self.cluster.devices().supports(Feature::AlarmReadings);
-        if is_portable && !self.has_replica(partition) {
+        if !self.has_replica(partition) {
             for node in self.holders(partition) {
                 match QUERY.call(&*self.cluster, node, &call, CALL_TIMEOUT).await {
                     Ok(answer) => return Ok(answer),

@@ -38,7 +38,7 @@ pub(super) const DELAYED_MAX: usize = 400;
 /// The number of recent corrections that are remembered. Corrections beyond it aren't delayed.
 const CORRECTED_MAX: usize = 20_000;
 
-/// The devices that wait for a correction. Stored as JSON from feature level 3 on.
+/// The devices that wait for a correction. Stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Delayed {
     devices: BTreeSet<String>,

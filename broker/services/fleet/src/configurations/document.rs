@@ -23,7 +23,7 @@ const METRICS_MAX: usize = 5;
 /// The words before the condition of a module configuration.
 const MODULE_PREFIX: [&str; 3] = ["from", "devices.modules", "where"];
 
-/// A configuration or an Edge deployment. Stored as JSON from feature level 3 on.
+/// A configuration or an Edge deployment. Stored as JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Configuration {

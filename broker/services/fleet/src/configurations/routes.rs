@@ -17,7 +17,6 @@ use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, Timestamp, format_etag, from_object, json_text, parse_if_match};
 use fleetline_query::Table as Source;
-use fleetline_types::Feature;
 use http::{Response, StatusCode, header};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -168,7 +167,6 @@ fn respond(
 
 /// Runs no metric queries, because a thousand configurations could mean thousands of scans.
 async fn list(service: Arc<Configurations>, request: RestRequest) -> RestResult {
-    service.fleet.devices.require(Feature::Fleet, "configurations need")?;
     let top = request.query.number::<usize>("top").unwrap_or_default().filter(|top| *top > 0);
     let snapshot = service.catalog.read().await?;
     // The definitions stay readable while a partition has no leader.
@@ -183,7 +181,6 @@ async fn list(service: Arc<Configurations>, request: RestRequest) -> RestResult 
 }
 
 async fn get(service: Arc<Configurations>, request: RestRequest) -> RestResult {
-    service.fleet.devices.require(Feature::Fleet, "configurations need")?;
     let id = request.params.get("id");
     let snapshot = service.catalog.read().await?;
     let stored = existing(id, snapshot.items.get(id).map(Arc::as_ref), None)?;
@@ -201,7 +198,6 @@ async fn get(service: Arc<Configurations>, request: RestRequest) -> RestResult {
 
 /// Creates a configuration, or updates it if the request has `If-Match`.
 async fn put(service: Arc<Configurations>, mut request: RestRequest) -> RestResult {
-    service.fleet.devices.require(Feature::Fleet, "configurations need")?;
     let given: Given = body(&mut request).await?;
     let id = request.params.get("id");
     check_id(id)?;
@@ -240,9 +236,6 @@ pub(super) async fn store(
                 given.create(number, fleet.now_ms().max(newest + 1))?
             }
         };
-        if let Ok(Some((_, target))) = parse_target(&new.target_condition) {
-            fleet.require_fields(&target)?;
-        }
         check_limits(id, &new, snapshot)?;
         Ok(Some(new))
     });
@@ -289,7 +282,6 @@ pub(super) fn check_limits(
 }
 
 async fn delete(service: Arc<Configurations>, request: RestRequest) -> RestResult {
-    service.fleet.devices.require(Feature::Fleet, "configurations need")?;
     remove(&service, request.params.get("id"), if_match(&request)).await?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
@@ -331,7 +323,6 @@ async fn test_queries(mut request: RestRequest) -> RestResult {
 
 async fn apply(service: Arc<Configurations>, mut request: RestRequest) -> RestResult {
     let fleet = &service.fleet;
-    fleet.devices.require(Feature::Fleet, "deployments need")?;
     let invalid = |text: String| RestError::coded(ErrorCode::InvalidConfigurationContent, text);
     let given: GivenContent = body(&mut request).await?;
     let id = request.params.get("device");

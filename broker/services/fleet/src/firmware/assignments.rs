@@ -26,10 +26,8 @@ pub(super) use fleetline_devices::assignment_state::{
     DONE, FAILED, OFFERED, REFUSED, SILENT, STARTED, SUCCEEDED, UNHEALTHY,
 };
 use fleetline_devices::{AssignmentChange, Configure, DeviceView, InstalledUpdate, Op};
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_twins::DocumentLimits;
-use fleetline_types::Feature;
 use fleetline_updates::plan::Plan;
 use serde_json::{Map, Value};
 
@@ -42,9 +40,9 @@ use crate::catalog::Snapshot;
 const NONE: u32 = 0;
 /// The rollout has reached the device, but the device has no offer yet.
 pub(super) const WAITING: u32 = TARGETED;
-/// The device runs the update without this rollout. From feature level 4 on.
+/// The device runs the update without this rollout.
 pub(super) const SKIPPED: u32 = 11;
-/// The device has started, and an operator has taken its offer away. From feature level 4 on.
+/// The device has started, and an operator has taken its offer away.
 pub(super) const CANCELLED: u32 = 12;
 /// The states whose devices get the update again after a retry.
 pub(super) const RETRIED: [u32; 4] = [FAILED, SILENT, UNHEALTHY, CANCELLED];
@@ -66,7 +64,6 @@ pub(super) struct Rules {
     pub(super) era: u32,
     pub(super) now_ms: u64,
     pub(super) cause: Cause,
-    pub(super) devices: Arc<dyn DeviceHub>,
 }
 
 /// A device's place in one rollout.
@@ -105,7 +102,7 @@ impl Rules {
     }
 
     fn decide(&self, twin: &Twin<'_>) -> Result<Option<Configure>, HubError> {
-        let running = Running::of(&self.rollouts, twin, &*self.devices)?;
+        let running = Running::of(&self.rollouts, twin)?;
         let mut winner = None;
         for rollout in self.all().filter(|rollout| rollout.is_active() && rollout.id >= running.rollout_id) {
             if Some(rollout.id) > winner && twin.is_reached_by(rollout)? {
@@ -165,7 +162,7 @@ impl Rules {
         Ok(has_changes.then(|| Configure {
             removes_installed: !is_recorded && running.installed.is_none(),
             installed: running.installed.filter(|_| !is_recorded).map(Box::new),
-            ..change(twin, update, assignments, &*self.devices)
+            ..change(twin, update, assignments)
         }))
     }
 
@@ -183,20 +180,17 @@ impl Rules {
         let old = Place::of(rollout, twin);
         let report = current_report(rollout, twin, running.installed.as_ref());
         let starts_again = matches!(old.state, DONE | SUCCEEDED) && report == Some(Reported::Started);
-        let counts_fallbacks = self.devices.supports(Feature::RepeatedUpdates);
         // Without its report, a device takes the same offer again.
-        let has_lost_report = counts_fallbacks
-            && matches!(old.state, STARTED | SILENT | FAILED)
+        let has_lost_report = matches!(old.state, STARTED | SILENT | FAILED)
             && twin.reported_id().is_none()
             && (old.has_lost_report
                 || (self.has_open_offer(rollout, twin) && twin.runs(rollout)? != Some(true)));
-        let has_fallen_back = counts_fallbacks
-            && (starts_again
-                || (has_lost_report && !old.has_lost_report)
-                || (old.state == SUCCEEDED
-                    && is_winner
-                    && report != Some(Reported::Failed)
-                    && !running.has_kept(rollout, twin)?));
+        let has_fallen_back = starts_again
+            || (has_lost_report && !old.has_lost_report)
+            || (old.state == SUCCEEDED
+                && is_winner
+                && report != Some(Reported::Failed)
+                && !running.has_kept(rollout, twin)?);
         let mut fallbacks = old.fallbacks + u32::from(has_fallen_back);
         let mut progress = match has_fallen_back {
             true if fallbacks > FALLBACKS_MAX => Some(UNHEALTHY),
@@ -304,7 +298,7 @@ impl Rules {
 
 /// The change that cancels the installation of one device; `None` if the device isn't installing the rollout's update. A
 /// silent device remains a failure.
-pub(super) fn cancellation(rollout: &Rollout, twin: &Twin<'_>, devices: &dyn DeviceHub) -> Option<Configure> {
+pub(super) fn cancellation(rollout: &Rollout, twin: &Twin<'_>) -> Option<Configure> {
     let old = state_in(rollout, twin);
     let new = match (old, current_report(rollout, twin, None)) {
         (_, Some(Reported::Done)) => return None,
@@ -313,24 +307,18 @@ pub(super) fn cancellation(rollout: &Rollout, twin: &Twin<'_>, devices: &dyn Dev
         _ => return None,
     };
     let update = twin.offered_id().filter(|id| rollout.has_id(*id)).map(|_| Value::Null);
-    Some(change(twin, update, vec![AssignmentChange::set(rollout.number, new).expecting(old)], devices))
+    Some(change(twin, update, vec![AssignmentChange::set(rollout.number, new).expecting(old)]))
 }
 
 /// A change of `desired.update` and of assignments, for the identity and the twin as they were read.
-fn change(
-    twin: &Twin<'_>,
-    update: Option<Value>,
-    assignments: Vec<AssignmentChange>,
-    devices: &dyn DeviceHub,
-) -> Configure {
-    let generation = devices.supports(Feature::RepeatedUpdates).then(|| twin.view.device.generation.clone());
+fn change(twin: &Twin<'_>, update: Option<Value>, assignments: Vec<AssignmentChange>) -> Configure {
     Configure {
         key: twin.view.device.key.clone(),
         if_version: twin.view.twin.version,
         if_reported_version: twin.reported.version,
         desired: update.map_or_else(Bytes::new, |update| Value::from(patch(update)).to_string().into()),
         assignments,
-        if_generation: generation.unwrap_or_default(),
+        if_generation: twin.view.device.generation.clone(),
         ..Configure::default()
     }
 }

@@ -5,9 +5,7 @@
 //! success. A missing version is no reset either. The twin's `installedUpdate` follows this.
 
 use fleetline_devices::InstalledUpdate;
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
-use fleetline_types::Feature;
 
 use super::assignments::{SKIPPED, SUCCEEDED, has_started, state_in};
 use super::context::with_id;
@@ -24,12 +22,7 @@ pub(super) struct Running {
 }
 
 impl Running {
-    pub(super) fn of(
-        rollouts: &Snapshot<Rollout>,
-        twin: &Twin<'_>,
-        devices: &dyn DeviceHub,
-    ) -> Result<Running, HubError> {
-        let follows_fallbacks = devices.supports(Feature::RepeatedUpdates);
+    pub(super) fn of(rollouts: &Snapshot<Rollout>, twin: &Twin<'_>) -> Result<Running, HubError> {
         let rollout = twin.reported_id().and_then(|id| with_id(rollouts, id));
         let mut installed = twin.view.twin.installed.as_deref().cloned();
         let mut is_report_outdated = false;
@@ -42,9 +35,7 @@ impl Running {
                     is_report_outdated = state_in(rollout, twin) == SUCCEEDED;
                 }
             }
-            (Some((offer_id, Reported::Done)), Some(rollout))
-                if devices.supports(Feature::RolloutOperations) && twin.belongs_to(rollout)? =>
-            {
+            (Some((offer_id, Reported::Done)), Some(rollout)) if twin.belongs_to(rollout)? => {
                 let Update { name, version, sha256, .. } = rollout.update.clone();
                 installed = Some(InstalledUpdate { name, version, sha256, offer_id });
             }
@@ -65,7 +56,8 @@ impl Running {
         let started = rollouts.items.values().filter(|rollout| has_started(state_in(rollout, twin)));
         // Only the condition `installed` can tell that a device without a report was reset.
         if let Some(newest) = started.max_by_key(|rollout| rollout.id)
-            && (!follows_fallbacks || (twin.reported_id().is_none() && newest.plan.installed.is_none()))
+            && twin.reported_id().is_none()
+            && newest.plan.installed.is_none()
         {
             rollout_id = rollout_id.max(newest.id);
         }

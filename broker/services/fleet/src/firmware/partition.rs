@@ -117,13 +117,7 @@ impl Leader {
     /// The changes that these devices need, each with the index of its device.
     async fn changes(&self, cause: Cause, views: &[DeviceView]) -> Vec<(usize, Op)> {
         let Context { fleet, rollouts, .. } = &*self.context;
-        let rules = Rules {
-            rollouts: rollouts.current(),
-            era: fleet.era(),
-            now_ms: fleet.now_ms(),
-            cause,
-            devices: fleet.devices.clone(),
-        };
+        let rules = Rules { rollouts: rollouts.current(), era: fleet.era(), now_ms: fleet.now_ms(), cause };
         let (mut changes, mut slice) = (Vec::new(), TimeSlice::start());
         for (index, view) in views.iter().enumerate() {
             slice.yield_if_over().await;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_devices::{Count, Counted, FleetAsk};
 use fleetline_hub::devices::hub::AskError;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use fleetline_updates::plan::Wait;
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -142,8 +142,7 @@ impl Coordinator {
         let (counts, failure) = counts(fleet, &[rollout.number]).await;
         failure.map_or(Ok(()), Err)?;
         let Progress { failed, silent, unhealthy, .. } = Progress::of(rollout.number, &counts);
-        let deleted_failures = Some([failed, silent, unhealthy])
-            .filter(|failures| *failures != [0; 3] && fleet.devices.supports(Feature::RepeatedUpdates));
+        let deleted_failures = Some([failed, silent, unhealthy]).filter(|failures| *failures != [0; 3]);
         self.replace(rollout, Some(Rollout { deleted_failures, ..rollout.with_status(Status::Running) }))
             .await
     }
@@ -208,9 +207,7 @@ pub(super) async fn counts_in(
     partition: PartitionId,
     numbers: &[u64],
 ) -> Result<Vec<Count>, AskError> {
-    let of =
-        if fleet.devices.supports(Feature::RepeatedUpdates) { Counted::Rollout } else { Counted::Assignment };
-    Ok(fleet.ask(partition, FleetAsk::counts(of, numbers.to_vec())).await?.counts)
+    Ok(fleet.ask(partition, FleetAsk::counts(Counted::Rollout, numbers.to_vec())).await?.counts)
 }
 
 /// Adds up a rollout's counts, and finds out whether it waits only for disabled devices.

@@ -20,7 +20,6 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::names::check_device_id;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, issue};
-use fleetline_types::Feature;
 use fleetline_types::cause::Cause;
 use fleetline_updates::check_name;
 use fleetline_updates::plan::{Plan, Wait};
@@ -181,7 +180,6 @@ impl Rollouts {
     }
 
     async fn start(self: Arc<Self>, mut request: RestRequest) -> RestResult {
-        self.context.fleet.devices.require(Feature::Fleet, "rollouts need")?;
         let body = request.read_body(PLAN_BYTES_MAX).await?;
         let name = request.params.get("name");
         check_name("rollout name", name).map_err(RestError::invalid)?;
@@ -189,17 +187,9 @@ impl Rollouts {
             fleetline_saved::text(&body).and_then(|text| Plan::parse(&text)).map_err(RestError::invalid)?;
         let restricted = plan.target.filter().restrict(TARGET_PATHS);
         restricted.map_err(|error| RestError::invalid(format!("target: {error}")))?;
-        let fleet = &self.context.fleet;
-        for condition in plan.healthy.iter().chain([&plan.target]) {
-            fleet.require_fields(condition.filter())?;
-        }
         if let Some(installed) = &plan.installed {
-            fleet.devices.require(Feature::RepeatedUpdates, "plans with installed need")?;
             let restricted = installed.filter().restrict(INSTALLED_PATHS);
             restricted.map_err(|error| RestError::invalid(format!("installed: {error}")))?;
-        }
-        if plan.reinstall {
-            fleet.devices.require(Feature::RolloutOperations, "plans with reinstall need")?;
         }
         let new = self.new_rollout(name, plan).await?;
         let stored = self.context.rollouts.update(name, |old, all| match old {
@@ -333,7 +323,6 @@ impl Rollouts {
 
     /// Stops a rollout, and has the leaders take the offer from the devices that have started.
     async fn cancel(self: Arc<Self>, request: RestRequest) -> RestResult {
-        self.context.fleet.devices.require(Feature::RolloutOperations, "cancellations need")?;
         let cancelled = self.modify(request.params.get("name"), |rollout| {
             if rollout.is_cancelled || rollout.status == Status::Removing {
                 return Ok(rollout.clone());
@@ -345,14 +334,13 @@ impl Rollouts {
 
     async fn cancel_device(self: Arc<Self>, request: RestRequest) -> RestResult {
         let fleet = &self.context.fleet;
-        fleet.devices.require(Feature::RolloutOperations, "cancellations need")?;
         let rollout = self.find(request.params.get("name")).await?;
         let id = request.params.get("id");
         check_device_id(id).map_err(|error| RestError::invalid(error.to_string()))?;
         for _ in 0..CANCEL_ATTEMPTS {
             let view = self.context.device(id).await?;
             let view = view.ok_or_else(|| RestError::not_found(format!("there is no device {id:?}")))?;
-            let Some(change) = cancellation(&rollout, &Twin::decode(&view)?, &*fleet.devices) else {
+            let Some(change) = cancellation(&rollout, &Twin::decode(&view)?) else {
                 return Err(conflict(format!(
                     "the device {id} is not installing the update of the rollout {}",
                     rollout.name
@@ -371,7 +359,6 @@ impl Rollouts {
     /// Pauses a rollout until the leaders have reset its failed devices. It then runs with a new ID for its offers.
     async fn retry(self: Arc<Self>, request: RestRequest) -> RestResult {
         let fleet = &self.context.fleet;
-        fleet.devices.require(Feature::RolloutOperations, "retries need")?;
         let seen = self.find(request.params.get("name")).await?;
         // The keys may have changed since the rollout has stopped.
         check_manifest(&*fleet.devices, &seen.update)?;

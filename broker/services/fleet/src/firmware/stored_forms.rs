@@ -1,4 +1,4 @@
-//! The stored forms of updates and rollouts. All are JSON documents in the catalog partition, from feature level 3 on.
+//! The stored forms of updates and rollouts. All are JSON documents in the catalog partition.
 
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::mutant;
@@ -95,8 +95,7 @@ pub(crate) struct Rollout {
     pub(super) waited_ms: u64,
     /// When it was last resumed after a restore. No device's time starts to count earlier.
     pub(super) restarted_ms: u64,
-    /// The ID that each retry has offered, because devices ignore an ID that they know. This field and the next two are
-    /// written from feature level 4 on.
+    /// The ID that each retry has offered, because devices ignore an ID that they know.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) retry_ids: Vec<u32>,
     /// It is paused until its failed devices wait again, and then resumes by itself.
@@ -106,7 +105,7 @@ pub(crate) struct Rollout {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_cancelled: bool,
     /// The failed, silent and unhealthy devices that the last retry couldn't reach, because they were deleted. They hold
-    /// stages, but don't stop the rollout again. Written from feature level 5 on.
+    /// stages, but don't stop the rollout again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) deleted_failures: Option<[u64; 3]>,
 }

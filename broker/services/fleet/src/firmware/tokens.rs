@@ -22,7 +22,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::json_text;
 use fleetline_iothub::names::check_device_id;
 use fleetline_runtime::Service;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use fleetline_updates::token;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -72,7 +72,6 @@ impl Tokens {
     /// An invalid entry refuses the whole request. Devices that don't exist are left out, and named in the response.
     async fn import(self: Arc<Self>, mut request: RestRequest) -> RestResult {
         let fleet = &self.0;
-        fleet.devices.require(Feature::RolloutOperations, "imported tokens need")?;
         let changes = parse(&request.read_body(BODY_BYTES_MAX).await?)?;
         let mut by_partition = BTreeMap::<PartitionId, Vec<SetUpdateToken>>::new();
         for change in changes {
@@ -99,7 +98,6 @@ impl Tokens {
     /// A device without such a token is no error, so that the request can be repeated.
     async fn revoke(self: Arc<Self>, request: RestRequest) -> RestResult {
         let fleet = &self.0;
-        fleet.devices.require(Feature::RolloutOperations, "imported tokens need")?;
         let device = request.params.get("device");
         let removal = SetUpdateToken { key: DeviceKey::device(device), hash: Bytes::new() };
         fleet.devices.change(fleet.partition_of(device), Op::SetUpdateToken(removal)).await?;

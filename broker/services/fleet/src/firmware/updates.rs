@@ -20,7 +20,6 @@ use fleetline_hub::outbound;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, issue};
 use fleetline_settings::definitions::fleet::FLEET;
-use fleetline_types::Feature;
 use fleetline_updates::check_name;
 use fleetline_updates::manifest::{PublicKey, SignedManifest};
 use fleetline_updates::plan::UpdateName;
@@ -137,7 +136,6 @@ impl Updates {
 
     async fn store(&self, request: &RestRequest, body: &mut Incoming) -> Result<Update, RestError> {
         let Context { fleet, updates, copies, .. } = &*self.context;
-        fleet.devices.require(Feature::Fleet, "firmware updates need")?;
         let key = update_key(&name_in(request)?);
         let mut update = announced(request, body, fleet.now_ms())?;
         check_manifest(&*fleet.devices, &update)?;

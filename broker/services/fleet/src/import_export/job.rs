@@ -5,7 +5,6 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{Timestamp, from_object};
 use fleetline_runtime::codec::Codec;
 use fleetline_runtime::documents::Table;
-use fleetline_types::Feature;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -82,7 +81,6 @@ pub(crate) struct Job {
     /// The file of an export, or the error log of an import.
     pub(super) output: Location,
     pub(super) exclude_keys: bool,
-    /// From feature level 5 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) allow_short_keys: bool,
     pub(super) created_ms: u64,
@@ -134,9 +132,6 @@ impl Job {
             ));
         }
         let allow_short_keys = request.allow_short_keys.unwrap_or_default();
-        if allow_short_keys {
-            fleet.devices.require(Feature::CompatibilityOptions, "jobs with allowShortKeys need")?;
-        }
         let input = || {
             location(fleet, "input", request.input_blob_container_uri, request.input_blob_name, DEVICES_BLOB)
         };

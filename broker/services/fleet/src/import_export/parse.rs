@@ -221,7 +221,7 @@ impl LineParser<'_> {
         extras: Extras,
     ) -> Result<Vec<Op>, InvalidField> {
         let Extras { reported, desired_version, reported_version, model_id, mut managed_by } = extras;
-        // An import has its own flags, because feature level 3 knows those.
+        // An import has its own flags, which replace those of the identity.
         let keeps_status = std::mem::take(&mut put.keeps_status);
         let keeps_auth = std::mem::take(&mut put.keeps_auth);
         let auth = &put.spec.auth;
@@ -247,7 +247,7 @@ impl LineParser<'_> {
             partial.keeps_managed_by = managed_by.is_none();
         }
         if SYSTEM_MODULES.contains(&put.key.module.as_str()) {
-            // Below feature level 4, an update stores this default instead of keeping the module's value.
+            // This default applies to a new module. An update keeps the module's value.
             managed_by.get_or_insert_with(|| "iotEdge".to_owned());
             if mode == ImportMode::Create {
                 put.condition = Condition::any();

@@ -14,7 +14,6 @@ use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestR
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::IMPORT_PIECE_BYTES_MAX;
 use fleetline_iothub::model::json_text;
-use fleetline_types::Feature;
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::sync::SemaphorePermit;
@@ -87,7 +86,6 @@ fn not_found() -> RestError {
 
 impl Transfer {
     async fn create_job(self: Arc<Self>, mut request: RestRequest) -> RestResult {
-        self.fleet.devices.require(Feature::Fleet, "import and export jobs need")?;
         let job = Job::requested(&self.fleet, json_text(&request.read_body(JOB_BYTES_MAX).await?))?;
         let action = if job.input.is_some() { Action::ImportFiles } else { Action::ExportDevices };
         if !request.principal.may(action, Resource::Hub) {
@@ -108,7 +106,6 @@ impl Transfer {
     }
 
     async fn list_jobs(self: Arc<Self>) -> RestResult {
-        self.fleet.devices.require(Feature::Fleet, "import and export jobs need")?;
         let jobs = self.jobs.read().await?;
         let mut jobs: Vec<_> = jobs.items.iter().collect();
         jobs.sort_by_key(|(_, job)| std::cmp::Reverse(job.created_ms));
@@ -116,14 +113,12 @@ impl Transfer {
     }
 
     async fn get_job(self: Arc<Self>, request: RestRequest) -> RestResult {
-        self.fleet.devices.require(Feature::Fleet, "import and export jobs need")?;
         let id = request.params.get("id");
         ok(&self.jobs.read().await?.items.get(id).ok_or_else(not_found)?.to_json(id))
     }
 
     /// A job that has ended stays as it is.
     async fn cancel_job(self: Arc<Self>, request: RestRequest) -> RestResult {
-        self.fleet.devices.require(Feature::Fleet, "import and export jobs need")?;
         let id = request.params.get("id");
         let mark = |job: &Job| Job { is_cancelling: job.is_cancelling || !job.is_finished(), ..job.clone() };
         let marked = self.jobs.update(id, |job, _| job.map(mark).map(Some).ok_or_else(not_found)).await?;
@@ -153,7 +148,6 @@ impl Transfer {
 
     /// The permit stands for the piece's memory.
     async fn read_piece(&self, request: &mut RestRequest) -> Result<(Piece, SemaphorePermit<'_>), RestError> {
-        self.fleet.devices.require(Feature::Fleet, "imports need")?;
         let allows_short_keys = request.query.flag("allowShortKeys")?.unwrap_or(false);
         let mut permit =
             self.pieces.acquire().await.map_err(|error| RestError::unavailable(error.to_string()))?;

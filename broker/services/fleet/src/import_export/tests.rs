@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 
-use crate::testkit::{KEY, World, hub_before_upgrade, until};
+use crate::testkit::{KEY, World, until};
 
 fn file(lines: &[Value]) -> String {
     lines.iter().map(|line| format!("{line}\n")).collect()
@@ -49,7 +49,6 @@ fn lines_of(problems: &Value) -> Vec<&Value> {
 #[tokio::test(start_paused = true)]
 async fn a_line_changes_only_the_fields_that_it_mentions() {
     let world = World::new(1, 3);
-    world.hub.raise_level(fleetline_types::Feature::UniqueEtags.level());
     let scope = "ms-azure-iot-edge://gateway-637";
     let lines = [
         json!({"id": "gateway", "capabilities": {"iotEdge": true}, "deviceScope": scope}),
@@ -82,7 +81,6 @@ async fn a_line_changes_only_the_fields_that_it_mentions() {
 #[tokio::test(start_paused = true)]
 async fn a_system_module_changes_its_manager_only_if_the_line_names_one() {
     let world = World::new(1, 3);
-    world.hub.raise_level(fleetline_types::Feature::UniqueEtags.level());
     let gateway = json!({"id": "gateway", "capabilities": {"iotEdge": true}});
     assert_eq!(import(&world, &file(&[gateway])).await["created"], 1);
     for (line, expected) in [
@@ -99,7 +97,6 @@ async fn a_system_module_changes_its_manager_only_if_the_line_names_one() {
 #[tokio::test(start_paused = true)]
 async fn importing_an_export_clears_the_fields_that_were_set_since() {
     let world = World::new(1, 3);
-    world.hub.raise_level(fleetline_types::Feature::UniqueEtags.level());
     let lines = [
         json!({"id": "lower", "capabilities": {"iotEdge": true}, "deviceScope": "ms-azure-iot-edge://lower-1"}),
         json!({"id": "leaf"}),
@@ -211,12 +208,10 @@ async fn each_mode_has_its_condition() {
 #[tokio::test(start_paused = true)]
 async fn a_refused_import_changes_nothing() {
     let text = "{\"id\":\"d\"}\n{\"id\":\"e\",\"tags\":{\"$\":1}}";
-    let (current, old) = (World::new(1, 1), World::on(hub_before_upgrade(1, 1), 1));
-    for (world, cause) in [(current, "line 2, column 18"), (old, "cluster upgrade finish")] {
-        let (status, error) = world.request(1, "POST", "/hub/devices/import", text.into()).await;
-        assert!(status == 400 && error.to_string().contains(cause), "{error}");
-        assert!(world.hub.find(&DeviceKey::device("d")).is_none());
-    }
+    let world = World::new(1, 1);
+    let (status, error) = world.request(1, "POST", "/hub/devices/import", text.into()).await;
+    assert!(status == 400 && error.to_string().contains("line 2, column 18"), "{error}");
+    assert!(world.hub.find(&DeviceKey::device("d")).is_none());
 }
 
 /// A container with one file. It holds back its answer to each block of the error log until it is released.
@@ -317,9 +312,6 @@ async fn a_short_key_is_imported_only_with_the_override() {
     container.is_released.send_replace(true);
     let mut request = container.serve(&world).await;
     request["allowShortKeys"] = true.into();
-    let (_, error) = world.request(1, "POST", "/jobs/create", request.clone()).await;
-    assert!(error.to_string().contains("need feature level 5"), "{error}");
-    world.hub.raise_level(fleetline_types::Feature::CompatibilityOptions.level());
     let (_, job) = world.request(1, "POST", "/jobs/create", request).await;
     let job = ended(&world, 1, &format!("/jobs/{}", job["jobId"].as_str().unwrap())).await;
     assert_eq!(job["importResult"]["created"], 1, "{job}");

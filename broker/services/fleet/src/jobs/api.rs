@@ -12,7 +12,6 @@ use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestR
 use fleetline_hub::viewer::Viewer;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::time::format_time;
-use fleetline_types::Feature;
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -64,7 +63,6 @@ fn not_found(id: &str) -> RestError {
 }
 
 async fn create(jobs: Arc<Jobs>, mut request: RestRequest) -> RestResult {
-    jobs.fleet.devices.require(Feature::Fleet, "jobs need")?;
     let body = request.read_body(BODY_BYTES_MAX).await?;
     let id = request.params.get("job");
     let job = request::parse(&jobs.fleet, id, &body).await?;
@@ -103,7 +101,6 @@ fn with_retried_number(mut job: Job, all: &Snapshot<Job>) -> Result<Job, RestErr
 }
 
 async fn get(jobs: Arc<Jobs>, request: RestRequest) -> RestResult {
-    jobs.fleet.devices.require(Feature::Fleet, "jobs need")?;
     let id = request.params.get("job");
     let snapshot = jobs.catalog.read().await?;
     let job = snapshot.items.get(id).ok_or_else(|| not_found(id))?;
@@ -113,7 +110,6 @@ async fn get(jobs: Arc<Jobs>, request: RestRequest) -> RestResult {
 
 /// Answers `cancelled` only after every partition has stopped. Otherwise the catalog's leader keeps trying.
 async fn cancel(jobs: Arc<Jobs>, request: RestRequest) -> RestResult {
-    jobs.fleet.devices.require(Feature::Fleet, "jobs need")?;
     let id = request.params.get("job");
     let decide = |job: Option<&Job>, _: &Snapshot<Job>| {
         let mut job = job.ok_or_else(|| not_found(id))?.clone();
@@ -132,7 +128,6 @@ async fn cancel(jobs: Arc<Jobs>, request: RestRequest) -> RestResult {
 
 /// The newest jobs come first.
 async fn list(jobs: Arc<Jobs>, request: RestRequest) -> RestResult {
-    jobs.fleet.devices.require(Feature::Fleet, "jobs need")?;
     let wanted_type = filter(&request, "jobType", TYPES)?;
     let wanted_status = filter(&request, "jobStatus", STATUSES)?;
     let header = |name: &str| request.headers.get(name)?.to_str().ok().filter(|value| !value.is_empty());

@@ -24,7 +24,7 @@ pub(crate) struct Job {
     pub(super) work: Work,
     /// The condition as the user wrote it.
     pub(super) condition: String,
-    /// Set if the condition names its devices by ID. Written from feature level 5 on.
+    /// Set if the condition names its devices by ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) named: Option<Named>,
     /// If set, the job's devices are the devices that this other job has failed for, or has not reached.
@@ -55,7 +55,7 @@ pub(super) enum Work {
         name: String,
         payload: String,
         response_secs: u32,
-        /// Whether a device that has not answered is called again. Written from feature level 5 on.
+        /// Whether a device that has not answered is called again.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         repeat_unanswered: bool,
     },

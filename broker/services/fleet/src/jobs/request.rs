@@ -7,7 +7,6 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{CloudToDeviceMethod, from_object};
 use fleetline_query::{Filter, InvalidQuery, Table};
 use fleetline_twins::{DocumentLimits, parse_patch};
-use fleetline_types::Feature;
 use fleetline_values::parse_time_saturating;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -93,21 +92,16 @@ pub(super) async fn parse(fleet: &Fleet, id: &str, body: &[u8]) -> Result<Job, R
         ended_ms: None,
         results: None,
     };
-    if job.repeats_unanswered() {
-        fleet.devices.require(Feature::WaitingWork, "repeatUnanswered needs")?;
-    }
     let stored_bytes = |job: &Job| fleetline_runtime::Codec::json().encode(job).len();
     let bytes = stored_bytes(&job);
     if bytes > JOB_BYTES_MAX {
         let text = format!("the job has {bytes} bytes, at most {JOB_BYTES_MAX} are allowed");
         return Err(RestError::coded(ErrorCode::MessageTooLarge, text));
     }
-    if fleet.devices.supports(Feature::WaitingWork) {
-        job.named = Named::of(fleet, &job.condition).await;
-        // Only a long list of missing devices can exceed the limit. Earlier releases accept such a job.
-        if stored_bytes(&job) > JOB_BYTES_MAX + NAMED_BYTES_RESERVED {
-            job.named = None;
-        }
+    job.named = Named::of(fleet, &job.condition).await;
+    // Only a long list of missing devices can exceed the limit, and the job also runs without that list.
+    if stored_bytes(&job) > JOB_BYTES_MAX + NAMED_BYTES_RESERVED {
+        job.named = None;
     }
     Ok(job)
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use fleetline_devices::{Condition, FleetAsk, NoteResult, Op, PatchTwin, job_state};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 
 use super::identities::{self, Identity, Target};
 use super::job::{Job, Work};
@@ -97,7 +97,6 @@ impl Steps for Targets<'_> {
             }),
             Work::Method { .. } => None,
         };
-        let stores_generations = self.jobs.fleet.devices.supports(Feature::WaitingWork);
         let item = |Target { key, generation }| {
             let position = key.row_key().into();
             let op = match &patch {
@@ -110,9 +109,7 @@ impl Steps for Targets<'_> {
                 Some(patch) => Op::PatchTwin(PatchTwin { key, ..patch.clone() }),
                 None => {
                     let mut note = NoteResult::new(self.job.number, key, Some(0), job_state::WAITING);
-                    if stores_generations {
-                        note.result.generation = generation;
-                    }
+                    note.result.generation = generation;
                     Op::NoteResult(note)
                 }
             };

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use fleetline_devices::{Condition, DeleteDevice, DeviceKey, JobResultRow, Op, job_state};
+use fleetline_devices::{Condition, DeleteDevice, DeviceKey, JobResultRow, NoteResult, Op, job_state};
 use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::time::format_time;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::*;
-use crate::testkit::{World, connect_for_methods, create, hub_before_upgrade, until};
+use crate::testkit::{World, connect_for_methods, create, until};
 
 /// Two nodes and four partitions, with the devices `d0`, `d1` and so on. Tests send their requests to node 2.
 async fn world(devices: usize) -> World {
@@ -214,9 +214,8 @@ async fn a_method_job_waits_for_offline_devices_and_can_be_retried() {
 }
 
 /// Starts a method job `j` that waits for the offline device `d0`, and returns between two sweeps.
-async fn waiting_job(level: Feature, fields: Value) -> World {
+async fn waiting_job(fields: Value) -> World {
     let world = world(1).await;
-    world.hub.raise_level(level.level());
     put(&world, "j", method_job(fields)).await;
     until(async || counts(&get(&world, "j").await) == [1, 0, 0, 1]).await;
     sleep(Duration::from_secs(3)).await;
@@ -233,7 +232,7 @@ async fn replace(world: &World, device: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn a_device_is_called_after_its_start_and_within_a_short_wake() {
-    let world = waiting_job(Feature::Fleet, json!({})).await;
+    let world = waiting_job(json!({})).await;
     answer(&world, 1, "");
     connect_for_methods(&world.hub, "d0");
     // The clock is simulated.
@@ -245,16 +244,21 @@ async fn a_device_is_called_after_its_start_and_within_a_short_wake() {
 
 #[tokio::test(start_paused = true)]
 async fn neither_a_job_nor_its_retry_reaches_a_replacement() {
-    for level in [Feature::Fleet, Feature::WaitingWork] {
-        let world = waiting_job(level, json!({})).await;
+    for has_generation in [false, true] {
+        let world = waiting_job(json!({})).await;
+        if !has_generation {
+            // Release 0.4.0 stored results in this form.
+            let (number, key) = (number_of(&world, "j").await, DeviceKey::device("d0"));
+            let note = NoteResult::new(number, key.clone(), None, job_state::WAITING);
+            world.hub.apply_to(&key, Op::NoteResult(note));
+        }
         answer(&world, 2, "");
         replace(&world, "d0").await;
         connect_for_methods(&world.hub, "d0");
         assert_eq!(counts(&reaches(&world, "j", "completed").await), [1, 0, 1, 0]);
         let failed = result(&world, "j", "d0").await;
         assert_eq!(failed.error_code, ErrorCode::DeviceNotFound.number());
-        // Release 0.4.0 can't read a generation.
-        assert_eq!(failed.generation.is_empty(), level == Feature::Fleet);
+        assert_eq!(failed.generation.is_empty(), !has_generation);
         put(&world, "again", method_job(json!({ "queryCondition": null, "retryOf": "j" }))).await;
         assert_eq!(counts(&reaches(&world, "again", "completed").await), [0; 4]);
         assert_eq!(called(&world), [""; 0]);
@@ -264,7 +268,6 @@ async fn neither_a_job_nor_its_retry_reaches_a_replacement() {
 #[tokio::test(start_paused = true)]
 async fn a_scheduled_job_skips_the_replacement_of_a_device_that_it_names() {
     let world = world(2).await;
-    world.hub.raise_level(Feature::WaitingWork.level());
     let start = format_time(world.hub.now_ms() + 100_000);
     let later = |condition: &str| json!({ "startTime": start, "queryCondition": condition });
     let named = "deviceId IN ['d0', 'd1', 'd2']";
@@ -304,12 +307,12 @@ async fn an_unanswered_call_is_repeated_only_on_request() {
     let unanswered = |world: &World, outcome| {
         world.hub.method_answers.lock().push_back(Ok(MethodAnswer::without(outcome)));
     };
-    let world = waiting_job(Feature::WaitingWork, json!({})).await;
+    let world = waiting_job(json!({})).await;
     unanswered(&world, MethodAnswer::TIMED_OUT);
     connect_for_methods(&world.hub, "d0");
     assert_eq!(counts(&reaches(&world, "j", "completed").await), [1, 0, 1, 0]);
 
-    let world = waiting_job(Feature::WaitingWork, json!({ "repeatUnanswered": true })).await;
+    let world = waiting_job(json!({ "repeatUnanswered": true })).await;
     unanswered(&world, MethodAnswer::TIMED_OUT);
     unanswered(&world, MethodAnswer::TIMED_OUT);
     connect_for_methods(&world.hub, "d0");
@@ -507,12 +510,10 @@ async fn lists_are_filtered_and_paged() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_jobs_are_refused_and_change_nothing() {
-    let world = World::on(hub_before_upgrade(2, 1), 2);
+    let world = World::new(2, 1);
     let refusal = async |id: &str, job: Value| {
         world.request(2, "PUT", &format!("/jobs/v2/{id}"), job).await.1.to_string()
     };
-    assert!(refusal("j", twin_job(json!({}))).await.contains("fleetline cluster upgrade finish"));
-    world.hub.raise_level(Feature::Fleet.level());
     let large = json!({ "methodName": "m", "payload": "x".repeat(70_000) });
     for (job, expected) in [
         (twin_job(json!({ "queryCondition": "tags.a = 1 AND colour = 2" })), "column 16"),
@@ -525,7 +526,6 @@ async fn invalid_jobs_are_refused_and_change_nothing() {
         (twin_job(json!({ "maxDevicesPerSecond": 0 })), "maxDevicesPerSecond"),
         (twin_job(json!({ "maxExecutionTimeInSeconds": u64::MAX })), "maxExecutionTimeInSeconds"),
         (twin_job(json!({ "queryCondition": "", "retryOf": "none" })), "JobNotFound"),
-        (method_job(json!({ "repeatUnanswered": true })), "repeatUnanswered needs feature level 5"),
         (method_job(json!({ "cloudToDeviceMethod": null })), "needs cloudToDeviceMethod"),
         (method_job(json!({ "cloudToDeviceMethod": large })), "MessageTooLarge"),
     ] {

@@ -10,7 +10,7 @@ use fleetline_env::memory::{FaultKind, FaultRule, MemDisk};
 use fleetline_hub::memory::MemoryHub;
 use fleetline_runtime::Service;
 use fleetline_runtime::page::Page;
-use fleetline_types::{FEATURE_LEVEL, Gaps, NodeId, Offset};
+use fleetline_types::{Gaps, NodeId, Offset};
 use tokio::time::Instant;
 
 use super::kit::{FOLDER, Node, PARTITION, RESERVE_BYTES, emit, hub, message, send};
@@ -217,7 +217,6 @@ async fn retention_deletes_files_and_lost_records_are_passed_over() {
 #[tokio::test(start_paused = true)]
 async fn results_equal_a_scan_after_a_recovery_has_moved_records() {
     let (original, disk) = (hub(), MemDisk::new());
-    original.raise_level(FEATURE_LEVEL);
     fill(&original, 0..25);
     let committed = end(&original);
     fill(&original, 25..40);
@@ -341,7 +340,7 @@ async fn a_node_without_a_replica_asks_a_replica_or_else_scans() {
     check_briefly(&node).await;
     assert!(!has_read());
 
-    // The replica's node now rejects the call, as a node of an earlier release does.
+    // The replica's node now rejects the call.
     drop(replica);
     check_briefly(&node).await;
     assert!(has_read());

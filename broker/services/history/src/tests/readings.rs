@@ -13,7 +13,7 @@ use fleetline_iothub::bag::SystemProperty::{
 };
 use fleetline_topics::message::Outgoing;
 use fleetline_types::utc::format_time;
-use fleetline_types::{Feature, PartitionId, TimestampMs};
+use fleetline_types::{PartitionId, TimestampMs};
 use fleetline_values::parse_time;
 use serde_json::{Value, json};
 
@@ -21,7 +21,6 @@ use super::kit::{Node, PARTITION, hub, message, send, stamp};
 use super::rest::{node, restrict};
 use crate::limits::Limits;
 use crate::query::Query;
-use crate::subject::Subject;
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -349,19 +348,16 @@ async fn a_bad_option_is_refused_with_its_cause() {
 }
 
 #[test]
-fn a_query_without_options_has_the_members_of_release_0_4() {
-    let parameters = fleetline_access::route::Query::parse("field=t&step=1m&format=csv&bySeries=false&time=");
-    let query = Query::parse(&parameters, &[], Subject::Topic("a".into()), 0).unwrap();
-    let released = json!({
+fn a_query_from_another_node_may_lack_its_options() {
+    let sent = json!({
         "subject": { "Topic": "a" }, "since_ms": null, "until_ms": null, "rest": null, "order": "Oldest",
         "limit": null, "fields": ["t"], "step_ms": 60_000, "is_csv": true
     });
-    assert_eq!(json!(query), released);
-    assert!(serde_json::from_value::<Query>(released).unwrap().options.is_default());
+    assert!(serde_json::from_value::<Query>(sent).unwrap().options.is_default());
 }
 
 #[tokio::test(start_paused = true)]
-async fn options_go_to_another_node_only_when_all_nodes_know_them() {
+async fn a_query_with_options_goes_to_a_node_with_a_replica() {
     let hub = hub();
     send_with(&hub, "{}", &[(Component, "one")]);
     let asked = Node::start_as(2, true, &hub, &MemDisk::new(), Limits::default());
@@ -369,7 +365,5 @@ async fn options_go_to_another_node_only_when_all_nodes_know_them() {
     // The holder refuses every query that reaches it.
     let _holder = Node::start(&hub, &MemDisk::new(), Limits { response_bytes: 1, ..Limits::default() });
     assert_eq!(asked.get("a", "").await.status, 400);
-    assert_eq!(asked.get("a", "bySeries=true").await.column("series"), json!(["one"]));
-    hub.raise_level(Feature::AlarmReadings.level());
     assert_eq!(asked.get("a", "bySeries=true").await.status, 400);
 }

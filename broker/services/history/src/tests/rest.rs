@@ -72,7 +72,6 @@ async fn telemetry_is_what_the_device_and_its_modules_have_sent() {
 #[tokio::test(start_paused = true)]
 async fn the_outcomes_of_commands_are_events() {
     let node = node();
-    node.hub.raise_level(fleetline_types::Feature::WaitingWork.level());
     emit(&node.hub, "a", "commandEvents", endpoints::EVENTS);
     for query in ["kind=events", "kind=command"] {
         assert_eq!(node.get("a", query).await.column("kind"), json!(["command"]));

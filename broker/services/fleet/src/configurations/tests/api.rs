@@ -131,13 +131,6 @@ async fn the_returned_queries_find_the_counted_twins_and_custom_metrics_are_cach
     assert_eq!(get(&world, "it's-1.0").await["metrics"]["results"]["done"], 1);
 }
 
-#[tokio::test(start_paused = true)]
-async fn configurations_are_refused_before_the_upgrade_is_finished() {
-    let world = World::on(crate::testkit::hub_before_upgrade(1, 1), 1);
-    let (_, body) = world.request(1, "PUT", "/configurations/c", setting("*", 0, "x", json!(1))).await;
-    assert!(error(&body).1.contains("fleetline cluster upgrade finish"), "{body}");
-}
-
 #[test]
 fn the_manual_has_all_routes() {
     use fleetline_hub::http::rest::RestApi;

@@ -9,7 +9,6 @@ use fleetline_access::{Action, Principal, Resource};
 use fleetline_devices::{AuthKind, DeviceRow, DeviceView, check_proof};
 use fleetline_hub::confirmed::DeviceLoginSettings;
 use fleetline_hub::http::rest::{RestError, RestRequest};
-use fleetline_types::Feature;
 use fleetline_updates::token;
 
 use crate::firmware::context::Context;
@@ -19,7 +18,6 @@ use crate::firmware::downloads::{count_operation, refused};
 pub(super) async fn authenticate(context: &Context, request: &RestRequest) -> Result<DeviceView, RestError> {
     let view = verify(context, request).await?;
     count_operation(context, request.params.get("device"))?;
-    context.fleet.devices.require(Feature::Fleet, "hawkBit clients need")?;
     Ok(view)
 }
 
@@ -69,7 +67,7 @@ fn check(
         Some(("GatewayToken", shown)) => {
             let allows = |(name, policy): (&String, &Policy)| {
                 is_token_of(&policy.primary_key, &policy.secondary_key, shown)
-                    && Principal::of_policy(settings, name, policy)
+                    && Principal::of_policy(name, policy)
                         .may(Action::ConnectDevice, Resource::Device(&identity.key.device))
             };
             if settings.policies.iter().any(allows) {

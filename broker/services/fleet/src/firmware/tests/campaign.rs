@@ -12,7 +12,6 @@ use std::time::Duration;
 use fleetline_devices::DeviceKey;
 use fleetline_hub::devices::hub::MethodAnswer;
 use fleetline_runtime::Service;
-use fleetline_types::Feature;
 use serde_json::{Value, json};
 
 use super::kit::{Cluster, IMAGE, Node};
@@ -86,7 +85,6 @@ fn with_jobs(mut node: Node) -> Node {
 impl Campaign {
     fn new(seed: u64) -> Campaign {
         let hub = memory_hub(NODES, 6);
-        hub.raise_level(Feature::RepeatedUpdates.level());
         let mut cluster = Cluster::on(hub, NODES);
         cluster.nodes = cluster.nodes.into_iter().map(|(id, node)| (id, with_jobs(node))).collect();
         let states_version = seed.is_multiple_of(2);

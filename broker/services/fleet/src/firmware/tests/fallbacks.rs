@@ -1,7 +1,6 @@
 //! Devices that lose an update which they have installed.
 
 use fleetline_devices::DeviceKey;
-use fleetline_types::Feature;
 use serde_json::{Value, json};
 
 use super::ddi::{BASE, Device};
@@ -34,7 +33,7 @@ async fn install_again(cluster: &Cluster) {
 }
 
 async fn started(plan: Value) -> Cluster {
-    let cluster = Cluster::newest(1);
+    let cluster = Cluster::new(1);
     cluster.devices(1);
     cluster.start("r", plan).await;
     cluster
@@ -75,23 +74,21 @@ async fn a_retry_gives_a_device_that_has_succeeded_its_offer_back() {
 
 #[tokio::test(start_paused = true)]
 async fn firmware_may_clear_its_report_after_a_success() {
-    for cluster in [Cluster::upgraded(1), Cluster::newest(1)] {
-        cluster.devices(1);
-        for name in ["r", "s"] {
-            cluster.start(name, json!({})).await;
-            install(&cluster, name).await;
-            cluster.patch_reported("d0", json!({ "update": null }));
-            pass_minutes(1).await;
-            cluster.until_counts(name, json!({ "succeeded": 1 })).await;
-        }
-        remove(&cluster, "s").await;
-        cluster.hub.raise_level(Feature::RepeatedUpdates.level());
-        cluster.patch_reported("d0", json!({ "battery": 1 }));
-        pass_minutes(2).await;
-        assert!(cluster.offer("d0").is_null());
-        assert_eq!(installed(&cluster, "d0")["version"], "s");
-        cluster.until_counts("r", json!({ "succeeded": 1 })).await;
+    let cluster = Cluster::new(1);
+    cluster.devices(1);
+    for name in ["r", "s"] {
+        cluster.start(name, json!({})).await;
+        install(&cluster, name).await;
+        cluster.patch_reported("d0", json!({ "update": null }));
+        pass_minutes(1).await;
+        cluster.until_counts(name, json!({ "succeeded": 1 })).await;
     }
+    remove(&cluster, "s").await;
+    cluster.patch_reported("d0", json!({ "battery": 1 }));
+    pass_minutes(2).await;
+    assert!(cluster.offer("d0").is_null());
+    assert_eq!(installed(&cluster, "d0")["version"], "s");
+    cluster.until_counts("r", json!({ "succeeded": 1 })).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,7 +108,7 @@ async fn a_skipped_device_gets_no_older_update_while_it_states_the_version() {
 
 #[tokio::test(start_paused = true)]
 async fn a_skipped_device_loses_the_offer_that_it_has_failed() {
-    let cluster = Cluster::newest(1);
+    let cluster = Cluster::new(1);
     cluster.devices(2);
     let id = cluster.start("r", json!({})).await;
     cluster.until_counts("r", json!({ "offered": 2 })).await;
@@ -158,7 +155,7 @@ async fn a_device_that_states_another_version_gets_a_new_id() {
 
 #[tokio::test(start_paused = true)]
 async fn the_stated_version_decides_about_success_and_skipping() {
-    let cluster = Cluster::newest(1);
+    let cluster = Cluster::new(1);
     cluster.devices(3);
     cluster.patch_reported("d0", json!({ "firmware": 2 }));
     let id = cluster.start("r", json!({ "installed": RUNS_2, "within": "3min" })).await;
@@ -212,19 +209,13 @@ async fn a_paused_rollout_repeats_no_update() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_running_rollout_follows_fallbacks_after_the_upgrade() {
-    let cluster = Cluster::upgraded(1);
+async fn only_a_reset_counts_as_a_fallback_without_a_valid_condition() {
+    let cluster = Cluster::new(1);
     cluster.devices(1);
     cluster.start("r", json!({})).await;
     install(&cluster, "r").await;
-    let put = async |installed: &str| {
-        let plan = json!({ "update": "t7 r", "target": "*", "installed": installed });
-        cluster.send("PUT /hub/rollouts/s", &[], plan.to_string()).await
-    };
-    put(RUNS_2).await.assert_refused(400, "cluster upgrade finish");
-
-    cluster.hub.raise_level(Feature::RepeatedUpdates.level());
-    put("connectionState = 'Connected'").await.assert_refused(400, "installed: line 1");
+    let plan = json!({ "update": "t7 r", "target": "*", "installed": "connectionState = 'Connected'" });
+    cluster.send("PUT /hub/rollouts/s", &[], plan.to_string()).await.assert_refused(400, "installed: line 1");
     cluster.patch_reported("d0", json!({ "other": 1 }));
     pass_minutes(1).await;
     cluster.until_counts("r", json!({ "succeeded": 1 })).await;
@@ -299,7 +290,7 @@ async fn a_device_that_keeps_falling_back_before_its_success_loses_its_offer() {
     for (report, minutes, state) in
         [("started", 1, "started"), ("started", 15, "silent"), ("failed", 1, "failed")]
     {
-        let cluster = Cluster::newest(1);
+        let cluster = Cluster::new(1);
         cluster.devices(2);
         let id = cluster.start("r", json!({ "installed": RUNS_2, "within": "12min" })).await;
         cluster.until_counts("r", json!({ "offered": 2 })).await;
@@ -323,7 +314,7 @@ async fn a_device_that_keeps_falling_back_before_its_success_loses_its_offer() {
 #[tokio::test(start_paused = true)]
 async fn a_reset_device_goes_through_chained_rollouts_again() {
     let runs = |version: u32| format!("properties.reported.firmware = {version}");
-    let cluster = Cluster::newest(1);
+    let cluster = Cluster::new(1);
     cluster.devices(1);
     for (name, version) in [("2", 2), ("3", 3)] {
         cluster.start(name, json!({ "target": runs(version - 1), "installed": runs(version) })).await;
@@ -378,7 +369,7 @@ async fn a_gap_in_the_stated_version_changes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_version_that_is_stated_late_counts() {
     for healthy in [Value::Null, json!("tags.model = 't7'")] {
-        let cluster = Cluster::newest(1);
+        let cluster = Cluster::new(1);
         cluster.devices(2);
         let id =
             cluster.start("r", json!({ "installed": RUNS_2, "healthy": healthy, "within": "1min" })).await;

@@ -135,20 +135,6 @@ impl Cluster {
         Cluster::on(memory_hub(nodes, 2), nodes)
     }
 
-    /// The same, at the feature level of installed updates, retries, cancellations and imported tokens.
-    pub(super) fn upgraded(nodes: u64) -> Cluster {
-        let hub = memory_hub(nodes, 2);
-        hub.raise_level(fleetline_types::Feature::RolloutOperations.level());
-        Cluster::on(hub, nodes)
-    }
-
-    /// The same, at the feature level of fallbacks.
-    pub(super) fn newest(nodes: u64) -> Cluster {
-        let hub = memory_hub(nodes, 2);
-        hub.raise_level(fleetline_types::Feature::RepeatedUpdates.level());
-        Cluster::on(hub, nodes)
-    }
-
     pub(super) fn on(hub: Arc<MemoryHub>, nodes: u64) -> Cluster {
         Cluster {
             nodes: (1..=nodes).map(|node| (node, Node::start(&hub, node, Arc::default()))).collect(),

@@ -12,7 +12,7 @@ use crate::testkit::until;
 #[tokio::test(start_paused = true)]
 async fn deleted_devices_hold_the_next_stage_until_it_is_forced() {
     for report in ["failed", "started"] {
-        let mut cluster = Cluster::newest(2);
+        let mut cluster = Cluster::new(2);
         let devices = cluster.devices(20);
         let stages = json!([{ "percent": 20 }, { "percent": 100 }]);
         let id = cluster.start("r", json!({ "within": "1min", "stages": stages })).await;
@@ -52,7 +52,7 @@ async fn deleted_devices_hold_the_next_stage_until_it_is_forced() {
 #[tokio::test(start_paused = true)]
 async fn a_retry_opens_no_stage_while_the_broken_devices_are_disabled() {
     for successes in [0, 1] {
-        let cluster = Cluster::newest(1);
+        let cluster = Cluster::new(1);
         let devices = cluster.devices(20);
         let stages = json!([{ "percent": 20 }, { "percent": 100 }]);
         let id = cluster.start("r", json!({ "within": "1min", "stages": stages })).await;
@@ -73,7 +73,7 @@ async fn a_retry_opens_no_stage_while_the_broken_devices_are_disabled() {
 #[tokio::test(start_paused = true)]
 async fn disabled_or_skipped_devices_alone_open_no_stage() {
     for is_disabled in [true, false] {
-        let cluster = Cluster::newest(1);
+        let cluster = Cluster::new(1);
         for device in stage(&cluster.devices(20), 20) {
             cluster.change_identity(&device, |spec| spec.disabled = is_disabled);
             cluster.patch_reported(&device, json!({ "firmware": if is_disabled { 1 } else { 2 } }));
@@ -92,7 +92,7 @@ async fn disabled_or_skipped_devices_alone_open_no_stage() {
 
 #[tokio::test(start_paused = true)]
 async fn a_replacement_starts_without_the_verdict_and_the_offer_of_its_predecessor() {
-    let cluster = Cluster::newest(1);
+    let cluster = Cluster::new(1);
     cluster.devices(2);
     let id = cluster.start("r", json!({})).await;
     cluster.until_counts("r", json!({ "offered": 2 })).await;
@@ -108,13 +108,13 @@ async fn a_replacement_starts_without_the_verdict_and_the_offer_of_its_predecess
 
 #[tokio::test(start_paused = true)]
 async fn an_offer_in_flight_does_not_reach_a_replacement() {
-    let cluster = Cluster::newest(1);
+    let cluster = Cluster::new(1);
     cluster.start("r", json!({})).await;
     let context = &cluster.first().context;
     let rollouts = context.rollouts.read().await.unwrap();
     let cause = Cause::Offer(rollouts.items["r"].number);
-    let (era, devices) = (context.fleet.era(), context.fleet.devices.clone());
-    let rules = Rules { rollouts, era, now_ms: cluster.hub.now_ms(), cause, devices };
+    let era = context.fleet.era();
+    let rules = Rules { rollouts, era, now_ms: cluster.hub.now_ms(), cause };
     cluster.devices(1);
     let offer = rules.change_for(&cluster.hub.view(&DeviceKey::device("d0"))).unwrap();
     cluster.delete("d0");
@@ -125,7 +125,7 @@ async fn an_offer_in_flight_does_not_reach_a_replacement() {
 
 #[tokio::test(start_paused = true)]
 async fn a_rollout_does_not_wait_for_disabled_devices() {
-    let cluster = Cluster::newest(1);
+    let cluster = Cluster::new(1);
     let devices = cluster.devices(44);
     let id = cluster.start("r", json!({})).await;
     cluster.until_counts("r", json!({ "offered": 44 })).await;

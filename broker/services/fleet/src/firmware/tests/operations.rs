@@ -1,7 +1,7 @@
 //! Rollouts that go wrong: installed updates, crashing devices, cancellations and retries.
 
-use fleetline_devices::DeviceKey;
 use fleetline_devices::search::twin_json;
+use fleetline_devices::{Configure, DeviceKey, Op};
 use fleetline_hub::search::count_rows;
 use fleetline_query::Statement;
 use serde_json::{Value, json};
@@ -30,7 +30,6 @@ pub(super) async fn remove(cluster: &Cluster, name: &str) {
     until(async || cluster.send(&format!("GET /hub/rollouts/{name}"), &[], "").await.status == 404).await;
 }
 
-/// This needs no new feature level.
 #[tokio::test(start_paused = true)]
 async fn a_stopped_rollout_tells_its_silent_devices_to_cancel() {
     for falls_silent_first in [true, false] {
@@ -53,7 +52,7 @@ async fn a_stopped_rollout_tells_its_silent_devices_to_cancel() {
 
 #[tokio::test(start_paused = true)]
 async fn a_device_keeps_its_installed_update_and_does_not_get_it_again() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     cluster.devices(2);
     let trial = cluster.start("trial", json!({ "target": "deviceId = 'd0'" })).await;
     cluster.until_counts("trial", json!({ "offered": 1 })).await;
@@ -77,7 +76,7 @@ async fn a_device_keeps_its_installed_update_and_does_not_get_it_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_target_follows_the_installed_update_and_going_back_reaches_silent_devices() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     let devices = cluster.devices(2);
     let first = cluster.start("1", json!({})).await;
     cluster.until_counts("1", json!({ "offered": 2 })).await;
@@ -95,7 +94,7 @@ async fn a_target_follows_the_installed_update_and_going_back_reaches_silent_dev
 
 #[tokio::test(start_paused = true)]
 async fn a_retry_offers_a_new_id_to_the_failed_devices_across_a_failover() {
-    let mut cluster = Cluster::upgraded(2);
+    let mut cluster = Cluster::new(2);
     let devices = cluster.devices(5);
     let stop = json!({ "failedPercent": 50, "minDevices": 4 });
     let plan = json!({ "within": "2min", "healthy": "deviceId != 'd3'", "stop": stop });
@@ -129,7 +128,7 @@ async fn a_retry_offers_a_new_id_to_the_failed_devices_across_a_failover() {
 
 #[tokio::test(start_paused = true)]
 async fn a_retry_does_not_displace_a_newer_rollout() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     let devices = cluster.devices(2);
     let old = cluster.start("old", json!({})).await;
     cluster.until_counts("old", json!({ "offered": 2 })).await;
@@ -144,7 +143,7 @@ async fn a_retry_does_not_displace_a_newer_rollout() {
 
 #[tokio::test(start_paused = true)]
 async fn a_removed_rollout_keeps_its_age_after_a_retry() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     cluster.devices(1);
     let late = json!({ "target": "properties.reported.late = true" });
     cluster.start("older", late.clone()).await;
@@ -169,7 +168,7 @@ async fn a_removed_rollout_keeps_its_age_after_a_retry() {
 
 #[tokio::test(start_paused = true)]
 async fn a_device_that_has_cancelled_an_installation_is_not_downgraded() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     cluster.devices(1);
     cluster.start("1", json!({ "target": "properties.reported.late = true" })).await;
     for (name, report, state) in [("2", "done", "succeeded"), ("3", "started", "started")] {
@@ -186,7 +185,7 @@ async fn a_device_that_has_cancelled_an_installation_is_not_downgraded() {
 
 #[tokio::test(start_paused = true)]
 async fn a_device_without_its_report_is_not_skipped() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     cluster.devices(1);
     let id = cluster.start("r", json!({})).await;
     cluster.until_counts("r", json!({ "offered": 1 })).await;
@@ -201,7 +200,7 @@ async fn a_device_without_its_report_is_not_skipped() {
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_hawkbit_client_installs_the_update_after_a_retry() {
     for (path, status) in [("cancel", "stopped"), ("devices/d0/cancel", "running")] {
-        let cluster = Cluster::upgraded(1);
+        let cluster = Cluster::new(1);
         cluster.devices(1);
         let id = cluster.start("r", json!({})).await;
         let mut device = installing(&cluster, id).await;
@@ -235,7 +234,7 @@ async fn a_cancelled_hawkbit_client_installs_the_update_after_a_retry() {
 
 #[tokio::test(start_paused = true)]
 async fn a_device_that_cannot_cancel_is_counted_with_its_result() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     cluster.devices(1);
     let id = cluster.start("r", json!({})).await;
     let mut device = installing(&cluster, id).await;
@@ -247,28 +246,20 @@ async fn a_device_that_cannot_cancel_is_counted_with_its_result() {
     assert_eq!(installed(&cluster, "d0")["version"], "r");
 }
 
+/// The twins that release 0.3.0 stored have no `installedUpdate`.
 #[tokio::test(start_paused = true)]
-async fn the_operations_wait_for_the_end_of_an_upgrade() {
+async fn a_device_without_a_recorded_update_is_skipped_by_its_report() {
     let cluster = Cluster::new(1);
     cluster.devices(1);
     let id = cluster.start("r", json!({})).await;
     cluster.until_counts("r", json!({ "offered": 1 })).await;
     cluster.report("d0", id, "done");
     cluster.until_counts("r", json!({ "succeeded": 1 })).await;
-    for path in ["retry", "cancel", "devices/d0/cancel"] {
-        let answer = cluster.send(&format!("POST /hub/rollouts/r/{path}"), &[], "").await;
-        answer.assert_refused(400, "cluster upgrade finish");
-    }
-    for plan in [
-        json!({ "update": "t7 r", "target": "installedUpdate.version = 'r'" }),
-        json!({ "update": "t7 r", "target": "*", "reinstall": true }),
-    ] {
-        let answer = cluster.send("PUT /hub/rollouts/s", &[], plan.to_string()).await;
-        answer.assert_refused(400, "cluster upgrade finish");
-    }
+    let key = DeviceKey::device("d0");
+    let removal = Configure { key: key.clone(), removes_installed: true, ..Configure::default() };
+    cluster.hub.apply_to(&key, Op::Configure(removal));
     assert!(installed(&cluster, "d0").is_null());
 
-    cluster.hub.raise_level(fleetline_types::Feature::RolloutOperations.level());
     cluster.start("s", json!({ "update": "t7 r" })).await;
     cluster.until_counts("s", json!({ "skipped": 1 })).await;
 }

@@ -20,7 +20,7 @@ async fn poll(cluster: &Cluster, device: &str, kind: &str) -> u16 {
 
 #[tokio::test(start_paused = true)]
 async fn an_imported_token_opens_only_its_device_until_it_is_revoked() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     cluster.devices(2);
     let answer = import(&cluster, json!({ "d0": TOKEN, "missing": TOKEN })).await;
     assert_eq!(answer.json(), json!({ "imported": 1, "unknownDevices": ["missing"] }));
@@ -42,7 +42,7 @@ async fn an_imported_token_opens_only_its_device_until_it_is_revoked() {
 
 #[tokio::test(start_paused = true)]
 async fn a_device_that_is_created_again_has_no_token() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     cluster.devices(1);
     assert_eq!(import(&cluster, json!({ "d0": TOKEN })).await.json()["imported"], 1);
     let key = DeviceKey::device("d0");
@@ -55,7 +55,7 @@ async fn a_device_that_is_created_again_has_no_token() {
 
 #[tokio::test(start_paused = true)]
 async fn a_bad_import_changes_nothing() {
-    let cluster = Cluster::upgraded(1);
+    let cluster = Cluster::new(1);
     cluster.devices(2);
     for bad in [json!("short"), json!("two long words"), json!(12_345_678), json!("x".repeat(129))] {
         import(&cluster, json!({ "d0": TOKEN, "d1": bad }))
@@ -64,5 +64,4 @@ async fn a_bad_import_changes_nothing() {
     }
     import(&cluster, json!([TOKEN])).await.assert_refused(400, "must be an object");
     assert_eq!(poll(&cluster, "d0", "TargetToken").await, 401);
-    import(&Cluster::new(1), json!({})).await.assert_refused(400, "cluster upgrade finish");
 }

@@ -14,7 +14,7 @@ use super::kit::{BYTES_MAX, Cluster, IMAGE, connect, sha256};
 use crate::firmware::context::Context;
 use crate::firmware::updates::sweep;
 use crate::firmware::{FirmwareOptions, UpdateStorage};
-use crate::testkit::{KEY, hub_before_upgrade, until};
+use crate::testkit::{KEY, until};
 
 async fn has(cluster: &Cluster, node: u64, image: &[u8]) -> bool {
     cluster.nodes[&node].context.copies.storage.has(&sha256(image), image.len() as u64).await.unwrap()
@@ -82,16 +82,6 @@ async fn bad_uploads_change_nothing() {
     assert_eq!(cluster.upload("1", IMAGE, &[]).await.json(), added);
     cluster.upload("1", b"xyz", &[]).await.assert_refused(409, "use a new version");
     assert_eq!(cluster.call("GET /hub/updates").await, json!([added]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn updates_and_rollouts_need_the_feature_level() {
-    let cluster = Cluster::on(hub_before_upgrade(1, 2), 1);
-    cluster.upload("1", IMAGE, &[]).await.assert_refused(400, "fleetline cluster upgrade finish");
-    cluster
-        .send("PUT /hub/rollouts/r", &[], "{}")
-        .await
-        .assert_refused(400, "fleetline cluster upgrade finish");
 }
 
 #[tokio::test(start_paused = true)]
