@@ -69,7 +69,7 @@ impl Truths {
     }
 }
 
-/// The fields from `series` on are written from feature level 5 on.
+/// An incident as it is stored.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Alarm {
@@ -100,7 +100,7 @@ pub(crate) struct Alarm {
     pub(crate) cleared: Option<Transition>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) clear_reason: Option<ClearReason>,
-    /// `None` for a silence, a manual alarm, and an incident from a lower feature level.
+    /// `None` for a silence, a manual alarm, and an incident that release 0.4.0 stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) series: Option<Series>,
     /// A hash of the rule's options that define its series.

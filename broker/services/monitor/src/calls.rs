@@ -14,7 +14,7 @@ use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::{Method, ServiceId};
 use fleetline_settings::checks;
 use fleetline_settings::definitions::alarm_rules::{Severity, TEXT_BYTES_MAX, check_text};
-use fleetline_types::{Feature, PartitionId, partition_of_key};
+use fleetline_types::{PartitionId, partition_of_key};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -71,7 +71,7 @@ pub(crate) enum Request {
     Raise(NewAlarm),
     Acknowledge(Remark),
     Clear(Remark),
-    /// The counts of the rules. This request and the following need feature level 5.
+    /// The counts of the rules.
     Rules,
     AcknowledgeAll {
         selection: Box<Selection>,
@@ -166,7 +166,7 @@ impl From<Failure> for HubError {
 /// Raises an alarm for a device, unless it has an active manual alarm of this name. It may be called again after any error.
 ///
 /// # Errors
-/// [`HubError::Invalid`] for an invalid field, too many manual alarms of the device, or a feature level below 4.
+/// [`HubError::Invalid`] for an invalid field, or too many manual alarms of the device.
 /// [`HubError::NotFound`] if the device doesn't exist. [`HubError::Unknown`] if the alarm may have been raised.
 pub async fn raise(cluster: &dyn Cluster, alarm: NewAlarm) -> Result<Raised, HubError> {
     let invalid = |field: &str, error: String| HubError::Invalid(format!("{field}: {error}"));
@@ -180,7 +180,7 @@ pub async fn raise(cluster: &dyn Cluster, alarm: NewAlarm) -> Result<Raised, Hub
 
 /// Records on an alarm that the notification by a sender, such as a workflow, has failed. Without an error, it removes that record.
 ///
-/// It does nothing below feature level 5, or if the alarm is gone. It may be called again after any error.
+/// It does nothing if the alarm is gone. It may be called again after any error.
 ///
 /// # Errors
 /// If the alarm's monitor doesn't answer.
@@ -190,8 +190,7 @@ pub async fn note_notification(
     by: &str,
     error: Option<&str>,
 ) -> Result<(), HubError> {
-    let partition = partition_of_alarm(cluster, alarm_id);
-    let Some(partition) = partition.filter(|_| cluster.devices().supports(Feature::AlarmReadings)) else {
+    let Some(partition) = partition_of_alarm(cluster, alarm_id) else {
         return Ok(());
     };
     let cut = |text: &str| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
@@ -207,16 +206,11 @@ pub(crate) fn partition_of_alarm(cluster: &dyn Cluster, id: &str) -> Option<Part
     let (devices, partition) = (cluster.devices(), PartitionId(id.split_once('-')?.0.parse().ok()?));
     let exists =
         partition.0 < devices.partitions() || topics::partitions(cluster).any(|other| other == partition);
-    (exists && has_monitors(&*devices)).then_some(partition)
+    exists.then_some(partition)
 }
 
 pub(crate) fn partition_of(devices: &dyn DeviceHub, device: &str) -> PartitionId {
     partition_of_key(device.as_bytes(), devices.partitions())
-}
-
-/// Whether the cluster's feature level allows monitors.
-pub(crate) fn has_monitors(devices: &dyn DeviceHub) -> bool {
-    devices.supports(Feature::Alarms)
 }
 
 /// Asks the monitor of a partition.
@@ -225,13 +219,6 @@ pub(crate) async fn call(
     partition: PartitionId,
     request: Request,
 ) -> Result<Reply, HubError> {
-    if !has_monitors(&*cluster.devices()) {
-        let level = Feature::Alarms.level();
-        let text = format!(
-            "alarms need feature level {level}: run `fleetline cluster upgrade` to see when it rises"
-        );
-        return Err(HubError::Invalid(text));
-    }
     let (home, request) =
         (topics::home_of(partition, cluster.devices().partitions()), (partition.0, request));
     let mut retry = Retry::every(RETRY_DELAY).within(RETRY_TIME);

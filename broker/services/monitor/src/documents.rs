@@ -35,7 +35,7 @@ pub(crate) struct Head {
     pub(crate) setting_version: u64,
     pub(crate) rules: BTreeMap<String, RuleVersion>,
     pub(crate) timeline: Timeline,
-    /// The number of the topic partition that the offsets belong to. This field and the following need feature level 5.
+    /// The number of the topic partition that the offsets belong to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) topics: Option<u32>,
     /// If the incidents reflect a part of the record `next`: the rule and the index of the first reading that they don't reflect.

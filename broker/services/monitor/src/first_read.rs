@@ -1,7 +1,7 @@
 //! Where the monitor of a partition without a head starts to read.
 //!
-//! A partition may be unable to store its head for a long time. So the nodes store a time in the control group once, when the
-//! feature level allows monitors. The settings lease covers it, so it reaches each node that the rules reach.
+//! A partition may be unable to store its head for a long time. So the nodes store a time in the control group once, when their
+//! monitors first start. The settings lease covers it, so it reaches each node that the rules reach.
 //!
 //! Invariant: the start precedes every current rule, however late a monitor asks for it.
 
@@ -12,8 +12,6 @@ use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_runtime::retry::Retry;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
-
-use crate::calls::has_monitors;
 
 /// An internal hub setting: a time at which the hub had no rules, as decimal milliseconds since 1970.
 pub const START_SETTING: &str = "monitor-start";
@@ -46,14 +44,9 @@ pub(crate) async fn start(
     Ok(Start { offset, may_lack_records })
 }
 
-/// Waits for the feature level, and stores the setting unless it or a rule exists. Each node runs this once.
+/// Stores the setting unless it or a rule exists. Each node runs this once.
 pub(crate) async fn store_start(cluster: &dyn Cluster) {
-    let (devices, mut changes, mut retry) = (cluster.devices(), cluster.changes(), RETRY);
-    while !has_monitors(&*devices) {
-        if changes.changed().await.is_err() {
-            return;
-        }
-    }
+    let mut retry = RETRY;
     while let Err(error) = try_store(cluster).await {
         tracing::debug!(%error, "the start time of the monitors wasn't stored");
         // Another node was faster, or the hub has no room for a setting.

@@ -37,7 +37,7 @@ use fleetline_runtime::lag::Lag;
 use fleetline_runtime::page::Page;
 use fleetline_runtime::read_interval::ReadInterval;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
-use fleetline_types::{Feature, Offset, PartitionId, TimestampMs};
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -182,11 +182,7 @@ impl Monitor {
         let rules = ALARM_RULES.decode(&setting.value).map_err(|error| {
             HubError::Internal(format!("the setting alarm-rules can't be decoded: {error}"))
         })?;
-        let reach = match (home == partition, devices.supports(Feature::AlarmReadings)) {
-            (true, true) => Reach::Devices,
-            (true, false) => Reach::DevicesAtLevel4,
-            (false, _) => Reach::Topics,
-        };
+        let reach = if home == partition { Reach::Devices } else { Reach::Topics };
         let rules = Rules::new(&rules, &stored.rules, clock_ms, reach);
         let mut next = Offset(stored.next);
         if reach == Reach::Topics && stored.rules.is_empty() && !rules.is_empty() {
@@ -326,12 +322,7 @@ impl Monitor {
 
     /// Whether the driver should [hand over](Monitor::hand_over) to a new monitor.
     pub(crate) fn is_due_for_reload(&self) -> bool {
-        let has_new_level =
-            !self.evaluator.rules().has_series && self.devices.supports(Feature::AlarmReadings);
-        has_new_level
-            || (self.partition.is_of_devices()
-                && self.evaluator.is_in_use()
-                && self.reload_at <= Instant::now())
+        self.partition.is_of_devices() && self.evaluator.is_in_use() && self.reload_at <= Instant::now()
     }
 
     /// Stores the position, so that the next monitor's rules don't see the records before it.
@@ -588,8 +579,7 @@ impl Monitor {
         }
         while !self.evaluator.on_message(id, at_ms, &mut progress) {
             let rules = self.evaluator.rules();
-            // Below feature level 5, a message has one reading, which can be applied again.
-            let next = progress.next().filter(|_| rules.has_series);
+            let next = progress.next();
             self.next_reading = next.map(|(position, index)| (rules.all[position].name.clone(), index));
             self.commit(Vec::new()).await?;
         }
@@ -712,7 +702,7 @@ impl Monitor {
             timeline: self.evaluator.timeline.clone(),
             topics: self.partition.number_of_topics(),
             next_reading: self.next_reading.clone(),
-            counts: if self.evaluator.rules().has_series { self.evaluator.counts() } else { BTreeMap::new() },
+            counts: self.evaluator.counts(),
         };
         let guard =
             HEADS.operation(&head_key(self.partition), Condition::at_version(self.version), Some(&head));

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::alarm::Alarm;
 
-/// An internal hub setting: the mutes as a JSON array. It exists from feature level 5 on.
+/// An internal hub setting: the mutes as a JSON array.
 pub const MUTES_SETTING: &str = "monitor-mutes";
 const MUTES_MAX: usize = 500;
 /// How often a change is tried while other changes come between.

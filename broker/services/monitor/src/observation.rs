@@ -20,8 +20,7 @@ pub(crate) struct Observation {
     pub(crate) position: usize,
     /// The position of the reading among those of its message and rule.
     pub(crate) index: u32,
-    /// `None` below feature level 5.
-    pub(crate) series: Option<Series>,
+    pub(crate) series: Series,
     /// When the hub has got the reading.
     pub(crate) at_ms: u64,
     pub(crate) device_ms: Option<u64>,
@@ -48,7 +47,7 @@ pub(crate) fn of_message(
             for (position, threshold) in rules.thresholds(users & facts.watched) {
                 let first = observations.len();
                 readings.for_each(|reading| {
-                    let series = rules.has_series.then(|| threshold.series_of(reading));
+                    let series = threshold.series_of(reading);
                     let scope = fingerprint((rules.all[position].conditions, &series));
                     let latest = &mut Latest { known, added: &mut added, scope };
                     let when = threshold.when.test(reading, latest);
@@ -98,7 +97,7 @@ pub(crate) fn of_twin(rules: &Rules, facts: &Facts, at_ms: u64) -> Vec<Observati
             observations.extend(readers().map(|(position, threshold)| Observation {
                 position,
                 index: 0,
-                series: rules.has_series.then(Series::default),
+                series: Series::default(),
                 at_ms,
                 device_ms: None,
                 when: threshold.when.test_twin(reading),

@@ -49,8 +49,6 @@ pub(crate) struct Count {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reach {
     Devices,
-    /// Incidents can't have a series yet, and can't keep the results of clauses.
-    DevicesAtLevel4,
     Topics,
 }
 
@@ -61,7 +59,6 @@ pub(crate) struct Rules {
     /// Each mapping, with the threshold rules that use it.
     pub(crate) mappings: Vec<(Mapping, RuleSet)>,
     pub(crate) is_for_topics: bool,
-    pub(crate) has_series: bool,
     /// The rules that also read the devices outside their targets, because a change of tags can bring a device back.
     always_watching: RuleSet,
     /// The paths below `$twin` that the conditions read.
@@ -125,14 +122,14 @@ impl Rules {
         now_ms: u64,
         reach: Reach,
     ) -> Rules {
-        let (is_for_topics, has_series) = (reach == Reach::Topics, reach != Reach::DevicesAtLevel4);
-        let mut rules = Rules { is_for_topics, has_series, ..Rules::default() };
+        let is_for_topics = reach == Reach::Topics;
+        let mut rules = Rules { is_for_topics, ..Rules::default() };
         let is_read = |rule: &AlarmRule| {
             if is_for_topics { rule.topic_filter().is_some() } else { rule.topic.is_empty() }
         };
         let mut options: Vec<MappingOptions> = Vec::new();
         for (name, rule) in setting.iter().take(RULES_MAX).filter(|(_, rule)| is_read(rule)) {
-            let version = RuleVersion::of(rule, known.get(name), now_ms, has_series);
+            let version = RuleVersion::of(rule, known.get(name), now_ms);
             if let Err(error) = rules.add(name, rule, version, &mut options) {
                 tracing::warn!(rule = %name, %error, "ignoring an alarm rule that can't be parsed");
             }
@@ -165,10 +162,7 @@ impl Rules {
                 self.twin_paths.extend(clear.iter().chain([&when]).flat_map(|it| it.paths().below("$twin")));
                 let (when, clear) = (Condition::new(&when), clear.as_ref().map(Condition::new));
                 let (for_ms, clear_for_ms) = (ms(rule.r#for), ms(rule.clear_for));
-                if self.has_series
-                    && !when.reads_only_twin()
-                    && rule.target.to_ascii_lowercase().contains("tags")
-                {
+                if !when.reads_only_twin() && rule.target.to_ascii_lowercase().contains("tags") {
                     self.always_watching |= 1 << self.all.len();
                 }
                 Test::Threshold(Box::new(Threshold { for_ms, clear_for_ms, when, clear }))
@@ -292,15 +286,15 @@ impl Facts {
 }
 
 impl RuleVersion {
-    /// The known version, unless the rule has changed. From feature level 5 on, its description and severity don't count.
-    fn of(rule: &AlarmRule, known: Option<&RuleVersion>, now_ms: u64, is_level_5: bool) -> RuleVersion {
+    /// The known version, unless the rule has changed. Its description and severity don't count.
+    fn of(rule: &AlarmRule, known: Option<&RuleVersion>, now_ms: u64) -> RuleVersion {
         let hash_of = |rule: &AlarmRule| hash(&serde_json::to_string(rule).unwrap_or_default());
         let mut essence = rule.clone();
         (essence.description, essence.severity) = Default::default();
         let (whole, essential) = (hash_of(rule), hash_of(&essence));
+        // Release 0.4.0 stored the hash of the whole rule.
         let known = known.filter(|known| [whole, essential].contains(&known.hash));
-        let hash = if is_level_5 { essential } else { whole };
-        RuleVersion { hash, since_ms: known.map_or(now_ms, |known| known.since_ms) }
+        RuleVersion { hash: essential, since_ms: known.map_or(now_ms, |known| known.since_ms) }
     }
 }
 

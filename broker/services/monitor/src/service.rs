@@ -2,7 +2,7 @@
 //! whose home it is.
 //!
 //! Each partition has one task. It alternates between the log and the requests in its mailbox, and loads a new monitor after an
-//! error, after a change of the rules, and periodically. Monitors run from feature level 4 on.
+//! error, after a change of the rules, and periodically.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::calls::{Answer, CALL, Failure, Request, has_monitors};
+use crate::calls::{Answer, CALL, Failure, Request};
 use crate::evaluator::INCIDENTS_MAX;
 use crate::first_read::store_start;
 use crate::monitor::{Handover, Monitor, Status};
@@ -255,7 +255,7 @@ impl Service for Monitors {
     async fn run(self: Arc<Self>) {
         let devices = self.cluster.devices();
         let led = || {
-            let own = (0..if has_monitors(&*devices) { devices.partitions() } else { 0 }).map(PartitionId);
+            let own = (0..devices.partitions()).map(PartitionId);
             let term = |partition| leading_term(&*devices, topics::home_of(partition, devices.partitions()));
             own.chain(topics::partitions(&*self.cluster))
                 .filter_map(|partition| Some((partition, term(partition)?)))

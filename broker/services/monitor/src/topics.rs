@@ -6,7 +6,7 @@
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 
 /// No device ID has a slash.
 pub(crate) const ID_PREFIX: &str = "mqtt/";
@@ -22,8 +22,7 @@ pub(crate) fn topic_of(id: &str) -> Option<&str> {
 pub(crate) fn partitions(cluster: &dyn Cluster) -> impl Iterator<Item = PartitionId> + use<> {
     let setting = cluster.setting(PARTITIONS_SETTING).value;
     let count = str::from_utf8(&setting).ok().and_then(|text| text.parse().ok());
-    (0..count.filter(|_| cluster.devices().supports(Feature::AlarmReadings)).unwrap_or(0))
-        .map(PartitionId::of_topics)
+    (0..count.unwrap_or(0)).map(PartitionId::of_topics)
 }
 
 /// The device partition that has the documents of this partition's monitor.

@@ -8,7 +8,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_hub::viewer::Viewer;
 use fleetline_query::shown;
 use fleetline_settings::definitions::alarm_rules::{Severity, check_text};
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use fleetline_values::parse_time;
 use http::{Response, StatusCode};
 use serde::Deserialize;
@@ -121,7 +121,6 @@ pub(super) async fn change(
 /// `POST /hub/alarms/ack`.
 pub(super) async fn acknowledge_all(cluster: &dyn Cluster, mut request: RestRequest) -> RestResult {
     let body: AcknowledgeAllBody = parse_body(&request.read_body(BODY_BYTES_MAX).await?)?;
-    cluster.devices().require(Feature::AlarmReadings, "acknowledgements of many alarms need")?;
     let AcknowledgeAllBody { rule, device_id: device, severity, state, raised_until, note, all } = body;
     if rule.is_none() && device.is_none() && severity.is_none() && state.is_none() && all != Some(true) {
         return Err(RestError::invalid(

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::lists::{collect, parse_since, selection_for};
 use crate::alarm::Alarm;
 use crate::alarm_filter::{Selection, States};
-use crate::calls::{Reply, Request, call, has_monitors, partition_of};
+use crate::calls::{Request, call, partition_of};
 
 /// The default period of refused logins and abnormal disconnects.
 const DEFAULT_SINCE: &str = "24h";
@@ -36,14 +36,9 @@ pub(super) async fn of_device(cluster: &dyn Cluster, request: RestRequest) -> Re
         .filter(|filter| parse_filter(filter, Identity { device: id, module: None }).is_ok())
         .collect();
     let partition = partition_of(&*devices, id);
-    let of_monitor = async {
-        if !has_monitors(&*devices) {
-            return Some(Reply::default());
-        }
-        call(cluster, partition, Request::Device(id.to_owned())).await.ok()
-    };
+    let of_monitor = call(cluster, partition, Request::Device(id.to_owned()));
     let (reply, troubles) = tokio::join!(of_monitor, trouble::of_device(cluster, id, activity.created_ms));
-    let missing: Vec<u32> = reply.is_none().then_some(partition.0).into_iter().collect();
+    let missing: Vec<u32> = reply.is_err().then_some(partition.0).into_iter().collect();
     let reply = reply.unwrap_or_default();
     let exact_ms = Some(reply.last_message_ms).filter(|ms| *ms > 0 && *ms >= activity.created_ms);
     let alarms: Vec<Value> = reply.alarms.iter().map(Alarm::summary).collect();

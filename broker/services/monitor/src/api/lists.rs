@@ -10,14 +10,13 @@ use futures::future::join_all;
 
 use crate::alarm::Alarm;
 use crate::alarm_filter::Selection;
-use crate::calls::{Reply, Request, call, has_monitors, partition_of};
+use crate::calls::{Reply, Request, call, partition_of};
 use crate::topics;
 
 /// A page of the largest alarms stays below the limit of a call between nodes.
 const LIMIT_MAX: usize = 200;
 const DEFAULT_LIMIT: usize = 100;
 
-#[derive(Default)]
 pub(super) struct Listing {
     pub(super) alarms: Vec<Alarm>,
     /// The matching alarms on all pages.
@@ -40,6 +39,7 @@ pub(super) fn selection_for(request: &RestRequest, action: Action) -> Result<Sel
         secondary_key: String::new(),
         devices,
         actions: Vec::new(),
+        streams: Vec::new(),
     });
     Ok(Selection { limit, policy, ..Selection::default() })
 }
@@ -64,9 +64,6 @@ pub(super) fn partitions_of(cluster: &dyn Cluster, device: Option<&str>) -> Vec<
 }
 
 pub(super) async fn collect(cluster: &dyn Cluster, selection: &Selection) -> Listing {
-    if !has_monitors(&*cluster.devices()) {
-        return Listing::default();
-    }
     let partitions = partitions_of(cluster, selection.device.as_deref());
     let (reply, missing) = ask_all(cluster, &partitions, &Request::List(Box::new(selection.clone()))).await;
     Listing { alarms: reply.alarms, total: reply.total, missing }

@@ -9,7 +9,6 @@ use fleetline_iothub::names::check_device_id;
 use fleetline_query::shown;
 use fleetline_settings::checks;
 use fleetline_settings::definitions::alarm_rules::check_text;
-use fleetline_types::Feature;
 use fleetline_types::utc::format_time;
 use fleetline_values::{parse_duration, parse_time};
 use http::StatusCode;
@@ -46,7 +45,6 @@ pub(super) async fn list(cluster: &dyn Cluster, request: RestRequest) -> RestRes
 pub(super) async fn create(cluster: &dyn Cluster, mut request: RestRequest) -> RestResult {
     let body: MuteBody = parse_body(&request.read_body(BODY_BYTES_MAX).await?)?;
     let devices = cluster.devices();
-    devices.require(Feature::AlarmReadings, "mutes need")?;
     let mut random = [0; 8];
     devices.random(&mut random);
     let mute = Mute {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::rest::{RestResult, json_response};
 use fleetline_settings::definitions::alarm_rules::{ALARM_RULES, AlarmRule};
-use fleetline_types::Feature;
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -15,7 +14,6 @@ use crate::rules::Count;
 
 pub(super) async fn list(cluster: &dyn Cluster) -> RestResult {
     let devices = cluster.devices();
-    devices.require(Feature::AlarmReadings, "the counts of alarm rules need")?;
     let (reply, missing) = ask_all(cluster, &partitions_of(cluster, None), &Request::Rules).await;
     let settings = devices.settings();
     let rules: &BTreeMap<String, AlarmRule> = settings.get(&ALARM_RULES);

@@ -32,8 +32,7 @@ impl Verdict {
     fn new(threshold: &Threshold, seen: &Observation, incident: Option<&Alarm>) -> Verdict {
         let nothing = Truths::default();
         let stored = incident.map_or(Some(&nothing), |alarm| alarm.truths.as_ref());
-        let guessed =
-            incident.filter(|_| stored.is_none() && seen.series.is_some() && threshold.has_memory());
+        let guessed = incident.filter(|_| stored.is_none() && threshold.has_memory());
         let guessed =
             guessed.map(|alarm| Truths { when: threshold.when.truths_of(&alarm.values), clear: Vec::new() });
         // A change of the twin must not end an alarm whose readings are unknown.
@@ -48,13 +47,12 @@ impl Verdict {
             Some((clear, tested)) => clear.result(tested, earlier.map(|truths| &truths.clear[..])),
             None => holds.map(|holds| !holds),
         };
-        let truths =
-            earlier.filter(|_| seen.series.is_some() && threshold.has_memory()).map(|earlier| Truths {
-                when: threshold.when.truths_after(&seen.when, &earlier.when),
-                clear: clear
-                    .map(|(clear, tested)| clear.truths_after(tested, &earlier.clear))
-                    .unwrap_or_default(),
-            });
+        let truths = earlier.filter(|_| threshold.has_memory()).map(|earlier| Truths {
+            when: threshold.when.truths_after(&seen.when, &earlier.when),
+            clear: clear
+                .map(|(clear, tested)| clear.truths_after(tested, &earlier.clear))
+                .unwrap_or_default(),
+        });
         let has_incident = incident.is_some_and(|alarm| !alarm.is_idle);
         let truths = truths.map(|truths| if has_incident { truths } else { threshold.lasting(truths) });
         Verdict { holds, clears, truths }
@@ -70,8 +68,8 @@ impl Device {
     pub(super) fn observe(&mut self, seen: &Observation, step: &mut Step<'_>) -> bool {
         let rules = step.rules;
         let Test::Threshold(threshold) = &rules.all[seen.position].test else { return false };
-        let key = key_of(seen.position, seen.series.as_ref());
-        // An incident from below feature level 5 has no series, so it follows all of them until a reading confirms it.
+        let key = key_of(seen.position, Some(&seen.series));
+        // An incident that release 0.4.0 stored has no series, so it follows all of them until a reading confirms it.
         let found = self
             .incident(key, step.ledger)
             .or_else(|| self.incident(key_of(seen.position, None), step.ledger));
@@ -81,12 +79,12 @@ impl Device {
             return verdict.is_known();
         };
         let id = alarm.id.clone();
-        if alarm.series.is_none() && seen.series.is_some() {
+        if alarm.series.is_none() {
             if verdict.holds == Some(true) {
                 self.incidents.remove(&key_of(seen.position, None));
                 self.incidents.insert(key, id.clone());
                 step.ledger.change(&id, None, |alarm| {
-                    (alarm.series, alarm.truths) = (seen.series.clone(), verdict.truths.clone())
+                    (alarm.series, alarm.truths) = (Some(seen.series.clone()), verdict.truths.clone())
                 });
             }
         } else if alarm.is_idle
@@ -109,12 +107,12 @@ impl Device {
 
     /// Handles a reading of a series that has no incident, or whose incident has just ended.
     fn start(&mut self, threshold: &Threshold, seen: &Observation, verdict: &Verdict, step: &mut Step<'_>) {
-        let (series, truths) = (seen.series.clone(), verdict.truths.clone());
+        let (series, truths) = (Some(seen.series.clone()), verdict.truths.clone());
         let alarm = Alarm { kind: Kind::Threshold, since_ms: seen.at_ms, series, truths, ..Alarm::default() };
         if verdict.holds != Some(true) {
             return self.keep_truths(seen.position, alarm, step);
         }
-        if let Some(idle) = self.incidents.get(&key_of(seen.position, seen.series.as_ref())).cloned() {
+        if let Some(idle) = self.incidents.get(&key_of(seen.position, Some(&seen.series))).cloned() {
             self.delete(&idle, step.ledger);
         }
         let is_raised = threshold.for_ms == 0 && self.facts.is_target_of(seen.position);
@@ -213,14 +211,14 @@ impl Device {
         let Test::Threshold(threshold) = &step.rules.all[seen.position].test else { return };
         let is_common_clear = || {
             let (clear, tested) = threshold.clear.as_ref().zip(seen.clear.as_ref())?;
-            let is_of_device = seen.series.as_ref()?.name().is_empty();
+            let is_of_device = seen.series.name().is_empty();
             Some((is_of_device || clear.names_series()) && clear.result(tested, None)?)
         };
         if seen.is_of_twin || (!seen.when.is_concerned && is_common_clear() == Some(true)) {
             let incidents = self.incidents.range((seen.position, 0)..=(seen.position, u64::MAX));
             let others = incidents.filter_map(|(_, id)| step.ledger.get(id)?.series.clone());
-            let others = others.filter(|series| Some(series) != seen.series.as_ref());
-            all.extend(others.map(|series| Observation { series: Some(series), ..seen.clone() }));
+            let others = others.filter(|series| *series != seen.series);
+            all.extend(others.map(|series| Observation { series, ..seen.clone() }));
         }
         all.push(seen);
     }

@@ -223,22 +223,6 @@ async fn bad_requests_name_their_cause_and_change_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn below_level_4_nothing_is_stored_and_lists_are_empty() {
-    let world = World::before_upgrade(1, 1);
-    world.create("d", &json!({}));
-    world.send("d", &json!({}));
-    pass(10).await;
-    assert!(world.hub.devices(world.hub.partition_of("d")).documents("monitor/", "", 9).unwrap().is_empty());
-    assert_eq!(
-        world.get("/hub/alarms").await,
-        json!({ "alarms": [], "total": 0, "next": null, "missingPartitions": [] })
-    );
-    assert_eq!(world.get("/hub/devices/d/health").await["missingPartitions"], json!([]));
-    let (status, error) = world.post("/hub/alarms", &json!({ "deviceId": "d", "name": "a" })).await;
-    assert!(status == 400 && error["Message"].as_str().unwrap().contains("feature level 4"), "{error}");
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_rule_is_tried_on_stored_messages_without_any_effect() {
     let world = world_with(&["a", "b"]).await;
     let hot_ms = world.send("a", &json!({ "temp": 90 }));

@@ -8,7 +8,7 @@ use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_hub::stream::HubError;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use serde_json::json;
 
 use super::world::{World, pass};
@@ -304,18 +304,19 @@ async fn history_after_a_late_first_head(mut world: World, next_leader: u64) -> 
     world.history()
 }
 
+/// The log has messages from a release without monitors.
 #[tokio::test(start_paused = true)]
-async fn without_a_head_the_next_leader_starts_at_the_upgrade() {
+async fn without_a_head_the_next_leader_starts_where_the_monitors_first_ran() {
     for next_leader in [1, 2] {
-        let world = World::before_upgrade(2, 1);
+        let mut world = World::without_services(2, 1);
         world.create("old", &json!({}));
         world.send("old", &json!({ "temp": 90 }));
         pass(3600).await;
-        world.hub.raise_level(Feature::Alarms.level());
-        let upgraded_ms = world.hub.now_ms();
+        (1..=2).for_each(|node| world.run(node));
+        let started_ms = world.hub.now_ms();
         pass(5).await;
         // This pins the stored form.
-        assert_eq!(world.node(1).setting("monitor-start").value, upgraded_ms.to_string());
+        assert_eq!(world.node(1).setting("monitor-start").value, started_ms.to_string());
         assert_eq!(history_after_a_late_first_head(world, next_leader).await, ["d hot raised"]);
     }
 }
@@ -341,9 +342,10 @@ async fn a_first_monitor_needs_the_lease_but_not_the_control_log() {
 
 #[tokio::test(start_paused = true)]
 async fn a_first_monitor_notices_that_retention_has_passed_its_start() {
-    let world = World::before_upgrade(1, 1);
+    let world = World::without_services(1, 1);
+    let node = world.hub.node(1);
     let start = async || {
-        let start = first_read::start(world.node(1), PartitionId(0), 0).await.unwrap();
+        let start = first_read::start(&*node, PartitionId(0), 0).await.unwrap();
         (start.offset.0, start.may_lack_records)
     };
     for _ in 0..3 {

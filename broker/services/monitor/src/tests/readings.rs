@@ -1,12 +1,16 @@
 //! Rules on real sensors: several series, failed readings, partial messages and buffered uploads.
 
 use fleetline_devices::{EventRow, Property};
+use fleetline_hub::cluster::Cluster;
 use fleetline_iothub::bag::SystemProperty;
-use fleetline_types::Feature;
+use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
+use fleetline_types::partition_of_key;
 use fleetline_types::utc::format_time;
 use serde_json::{Value, json};
 
 use super::world::{World, message, pass, stamp};
+use crate::alarm::Alarm;
+use crate::documents::{ALARMS, HEADS};
 
 const MINUTE: u64 = 60_000;
 
@@ -209,25 +213,40 @@ async fn the_device_itself_can_clear_the_alarms_of_its_components() {
     assert_eq!(changes(&world), "+a -a");
 }
 
+/// Rewrites the documents of a stopped monitor into the form of release 0.4.0.
+async fn store_without_series(world: &World) {
+    let (devices, partition) = (world.hub.node(2).devices(), world.hub.partition_of("d"));
+    let alarms = ALARMS.scan(&*devices, partition, "").all().await.unwrap();
+    assert_eq!(alarms.len(), 2);
+    for entry in alarms {
+        let alarm = Alarm { series: None, truths: None, ..entry.value };
+        ALARMS.upsert(&*devices, partition, &entry.key, &alarm).await.unwrap();
+    }
+    let mut head = HEADS.get(&*devices, partition, "devices").await.unwrap().value.unwrap();
+    head.counts.clear();
+    for (name, rule) in world.hub.settings().get(&ALARM_RULES) {
+        let hash = partition_of_key(serde_json::to_string(rule).unwrap().as_bytes(), u32::MAX).0;
+        let mut version = json!(head.rules[name]);
+        version["hash"] = hash.into();
+        head.rules.insert(name.clone(), serde_json::from_value(version).unwrap());
+    }
+    HEADS.upsert(&*devices, partition, "devices", &head).await.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
-async fn an_alarm_from_level_4_stays_one_alarm_and_finds_its_series() {
-    let world = World::before_upgrade(1, 1);
-    world.hub.raise_level(Feature::Alarms.level());
+async fn an_alarm_that_was_stored_without_a_series_stays_one_alarm_and_finds_its_series() {
+    let mut world = World::without_services(2, 1);
+    world.run(1);
     world.create("d", &json!({}));
-    let mut rules = json!({ "r": { "when": "$body.t > 80 OR $body.b > 6" }, "slow": { "when": "$body.t > 80", "for": 40 } });
+    let mut rules = json!({ "r": { "when": "$body.t > 80 OR $body.b > 6" }, "slow": { "when": "$body.t > 80", "for": 40, "description": "It is hot." } });
     world.set_rules(rules.clone()).await;
     send_with(&world, SystemProperty::Component, "a", &json!({ "t": 95 }));
     pass(20).await;
-    let documents = world.hub.devices(world.hub.partition_of("d")).documents("monitor/", "", 9).unwrap();
-    let stored = format!("{documents:?}");
-    assert!(
-        stored.contains("sinceMs")
-            && ["series", "truths", "counts"].iter().all(|name| !stored.contains(name)),
-        "{stored}"
-    );
-    assert_eq!(world.post("/hub/alarm-mutes", &json!({ "all": true, "for": "1h" })).await.0, 400);
+    world.kill(1);
+    world.lead(2);
+    store_without_series(&world).await;
 
-    world.hub.raise_level(Feature::AlarmReadings.level());
+    world.start(1);
     pass(5).await;
     send_with(&world, SystemProperty::Component, "a", &json!({ "b": 2 }));
     send_with(&world, SystemProperty::Component, "a", &json!({ "t": 95 }));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_devices::{Condition, ConnectionPlace, DeviceAnswer, ErrorReply, Op, Request};
-use fleetline_hub::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId, Tier};
+use fleetline_hub::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId};
 use fleetline_hub::devices::hub::{DeviceHub, GatewayAnswer, GatewayCall, Leaders, LeaseState};
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{Appended, Hub, HubError};
@@ -66,20 +66,6 @@ impl Cluster for TamperedNode {
             return Err(HubError::Unavailable("the control group".to_owned()));
         }
         Ok(())
-    }
-
-    fn serve_tier(&self, tier: Tier, service: Arc<dyn ServiceCallHandler>) {
-        self.inner.serve_tier(tier, service);
-    }
-
-    async fn call_tier(
-        &self,
-        node: NodeId,
-        tier: Tier,
-        body: Bytes,
-        limit: Duration,
-    ) -> Result<Bytes, HubError> {
-        self.inner.call_tier(node, tier, body, limit).await
     }
 
     fn serve_service(&self, id: ServiceId, handler: Arc<dyn ServiceCallHandler>) {

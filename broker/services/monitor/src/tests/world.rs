@@ -18,7 +18,6 @@ use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::sas::{SasKey, generate_token};
 use fleetline_runtime::Services;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
-use fleetline_types::Feature;
 use futures::FutureExt;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -60,8 +59,8 @@ pub(super) struct World {
 }
 
 impl World {
-    /// A hub at feature level 1. Node 1 leads all partitions. The policy `north` covers only the devices `n*`.
-    pub(super) fn before_upgrade(nodes: u64, partitions: u32) -> World {
+    /// A hub whose nodes don't run the services yet. Node 1 leads all partitions. The policy `north` covers only the devices `n*`.
+    pub(super) fn without_services(nodes: u64, partitions: u32) -> World {
         let mut policies = default_policies(|| KEY.to_owned());
         let mut north = policies["service"].clone();
         north.devices = vec!["n*".to_owned()];
@@ -80,19 +79,18 @@ impl World {
             events_flow: true,
             ..MemoryOptions::default()
         };
-        let mut world =
-            World { hub: MemoryHub::new(options), tampering: Arc::default(), nodes: BTreeMap::new() };
+        World { hub: MemoryHub::new(options), tampering: Arc::default(), nodes: BTreeMap::new() }
+    }
+
+    /// The same hub, with the services on all nodes.
+    pub(super) fn new(nodes: u64, partitions: u32) -> World {
+        let mut world = World::without_services(nodes, partitions);
         (1..=nodes).for_each(|node| world.run(node));
         world
     }
 
-    pub(super) fn new(nodes: u64, partitions: u32) -> World {
-        let world = World::before_upgrade(nodes, partitions);
-        world.hub.raise_level(Feature::AlarmReadings.level());
-        world
-    }
-
-    fn run(&mut self, node: u64) {
+    /// Starts the services of a node.
+    pub(super) fn run(&mut self, node: u64) {
         let handle = self.hub.node(node);
         let cluster: Arc<dyn Cluster> =
             Arc::new(TamperedNode { inner: handle.clone(), tampering: self.tampering.clone() });
