@@ -19,7 +19,6 @@ use fleetline_hub::http::rest::{Endpoint, RestApi, RestRequest, json_response};
 use fleetline_hub::provisioning::Registrar;
 use fleetline_iothub::model::{IfMatch, from_object, json_text, parse_if_match};
 use fleetline_settings::definitions::provisioning::PROVISIONING;
-use fleetline_types::Feature;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -32,7 +31,7 @@ use crate::allocation::steps::{self, STEP_BYTES_MAX, Step};
 use crate::documents::{ENROLLMENTS, RECORDS, Record};
 use crate::enrollments::Kind::{self, Group, Individual};
 use crate::enrollments::{Precondition, check_etag};
-use crate::errors::{Failure, dps_error, level_error};
+use crate::errors::{Failure, dps_error};
 use crate::listing::{CONTINUATION, Page, check_query};
 use crate::secrets::{hide_tpm_keys, shown};
 use crate::{Provisioning, device_api};
@@ -236,7 +235,6 @@ pub(crate) fn check_may_write_twins(principal: &Principal, given: &Enrollment) -
 }
 
 async fn put(service: &Provisioning, request: &mut RestRequest, kind: Kind) -> Answer {
-    service.devices.require(Feature::Provisioning, "provisioning needs").map_err(level_error)?;
     let given: Enrollment = read_json(request, "enrollment").await?;
     check_may_write_twins(&request.principal, &given)?;
     let precondition = match if_match(request) {
@@ -279,7 +277,6 @@ async fn delete(service: &Provisioning, request: &mut RestRequest, kind: Kind) -
 }
 
 async fn bulk(service: &Provisioning, request: &mut RestRequest, kind: Kind) -> Answer {
-    service.devices.require(Feature::Provisioning, "provisioning needs").map_err(level_error)?;
     let operation: BulkOperation = read_json(request, "bulk operation").await?;
     if operation.mode != BulkMode::Delete {
         operation

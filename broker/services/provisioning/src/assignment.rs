@@ -85,7 +85,7 @@ impl Provisioning {
         }
         let device_id = device_id(attested, before);
         let view = identity(&*self.devices, device_id).await?;
-        let fence = if view.is_none() { fence::guard(&*self.devices, device_id).await? } else { None };
+        let fence = if view.is_none() { Some(fence::guard(&*self.devices, device_id).await?) } else { None };
         if !allocation::is_local(&self.devices.settings(), &attested.enrollment) {
             // The device's twin may be in that hub, where its next attempt finds it.
             let reason = "this node has only now learned of a linked hub".to_owned();

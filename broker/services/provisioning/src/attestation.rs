@@ -10,13 +10,12 @@ use fleetline_dps::enrollment::{AttestationType, CertificateInfo, Enrollment};
 use fleetline_dps::names::check_id;
 use fleetline_hub::provisioning::{ChainVerdict, Registrant, Registrar};
 use fleetline_iothub::sas::{SasKey, SasToken};
-use fleetline_types::Feature;
 
 use crate::Provisioning;
 use crate::certificates::{describe, thumbprint};
 use crate::documents::ENROLLMENTS;
 use crate::enrollment_groups::{CaGroup, Groups};
-use crate::errors::{Failure, dps_error, level_error};
+use crate::errors::{Failure, dps_error};
 
 /// A device whose credential belongs to an enrollment.
 #[derive(Clone)]
@@ -50,16 +49,13 @@ impl Provisioning {
         device: &Registrant,
     ) -> Result<Option<Enrollment>, Failure> {
         let address = &device.address;
-        if !self.devices.supports(Feature::Provisioning) || !self.has_scope(&address.scope) {
+        if !self.has_scope(&address.scope) {
             // Devices don't retry a 401, and a node that has just restarted may have older settings.
             self.cluster.latest_settings().await.map_err(dps_error)?;
         }
         if !self.devices.settings().admits(device.peer.address.ip()) {
             return Err(Failure::refused("address", "the IP rules deny this address"));
         }
-        self.devices
-            .require(Feature::Provisioning, "provisioning needs")
-            .map_err(|error| Failure::refused("scope", level_error(error).message))?;
         if !self.has_scope(&address.scope) {
             return Err(Failure::refused("scope", format!("the hub has no ID scope {:?}", address.scope)));
         }

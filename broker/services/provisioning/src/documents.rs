@@ -16,14 +16,14 @@ use crate::Provisioning;
 
 pub(crate) const ENROLLMENTS: Table<Enrollment> = Table::new("dps/e/", Codec::json());
 pub(crate) const RECORDS: Table<Record> = Table::new("dps/r/", Codec::json());
-/// The last result that differs from the record. From feature level 4 on.
+/// The last result that differs from the record.
 pub(crate) const RESULTS: Table<Recent<Operation>> = Table::new("dps/o/", Codec::json());
-/// The storage root key that a TPM has sent for its last challenge. From feature level 4 on.
+/// The storage root key that a TPM has sent for its last challenge.
 pub(crate) const ROOT_KEYS: Table<Recent<String>> = Table::new("dps/t/", Codec::json());
 /// The tickets of handovers, under the device ID and the ticket's name, in the device's partition. A ticket is empty, or holds
-/// a parcel or a receipt. From feature level 4 on.
+/// a parcel or a receipt.
 pub(crate) const TICKETS: Table<Bytes> = Table::new(TICKETS_PREFIX, Codec::RAW);
-/// At most one empty document in each partition: see `allocation::fence`. From feature level 4 on.
+/// At most one empty document in each partition: see `allocation::fence`.
 pub(crate) const FENCES: Table<Bytes> = Table::new("dps/f/", Codec::RAW);
 
 const HOUR_MS: u64 = 3_600_000;
@@ -97,7 +97,7 @@ pub(crate) struct Move {
     /// The twin of the new identity, unless the old twin migrates.
     pub(crate) twin: InitialTwin,
     pub(crate) migrates: bool,
-    /// Set if both hubs support handovers. From feature level 4 on.
+    /// Set if both hubs support handovers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) handover: Option<Handover>,
 }

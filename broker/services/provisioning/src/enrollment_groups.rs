@@ -11,6 +11,7 @@ use fleetline_dps::enrollment::Enrollment;
 use fleetline_dps::keys::GroupKey;
 use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::settings::HubSettings;
+use fleetline_settings::definitions::authorities::AUTHORITIES;
 use fleetline_settings::trusted_ca::TrustedCa;
 
 use crate::Provisioning;
@@ -97,7 +98,7 @@ impl Provisioning {
     pub(crate) fn groups(&self) -> Result<Arc<Groups>, DpsError> {
         let stored = self.cluster.setting(SETTING);
         let settings = self.devices.settings();
-        let versions = (stored.version, settings.authorities_version);
+        let versions = (stored.version, settings.version(&AUTHORITIES));
         let mut cached = self.groups.lock();
         if cached.versions != versions {
             *cached = Arc::new(Groups::new(versions, decode(&stored.value)?, &settings));

@@ -1,7 +1,7 @@
 //! Why a request of a device fails, and how errors of the hub become errors of the provisioning protocol.
 
 use fleetline_dps::{DpsCode, DpsError};
-use fleetline_hub::devices::hub::{AskError, LevelTooLow};
+use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 
@@ -60,14 +60,6 @@ pub(crate) fn dps_error(error: impl Into<AskError>) -> DpsError {
     };
     let error = DpsError::new(code, error.to_string());
     DpsError { retry_after: error.is_transient().then_some(RETRY_SECONDS), ..error }
-}
-
-/// The error while nodes of earlier releases may run. They neither serve enrollments nor treat them correctly after a restore.
-pub(crate) fn level_error(LevelTooLow { what_needs, needed, current }: LevelTooLow) -> DpsError {
-    DpsError::invalid(format!(
-        "{what_needs} feature level {needed}, and this cluster is at level {current}: upgrade all nodes, and \
-         run `fleetline cluster upgrade finish`"
-    ))
 }
 
 /// The error after a compare-and-set has lost too often.

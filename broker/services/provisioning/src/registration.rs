@@ -68,7 +68,7 @@ impl Registrar for Provisioning {
     }
 
     fn can_be_polled(&self, operation: &Operation) -> bool {
-        !results::needs_document(operation) || (self.stores_results() && results::fits(operation))
+        !results::needs_document(operation) || results::fits(operation)
     }
 
     fn note_fault(&self, device: &Registrant, reason: &str) {

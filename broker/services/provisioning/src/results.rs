@@ -8,7 +8,6 @@ use fleetline_dps::registration::{Operation, RegistrationState, Status};
 use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::provisioning::Registrant;
 use fleetline_runtime::Codec;
-use fleetline_types::Feature;
 
 use crate::Provisioning;
 use crate::attestation::Attested;
@@ -42,17 +41,13 @@ fn is_same_result(stored: &RegistrationState, new: &RegistrationState) -> bool {
 }
 
 impl Provisioning {
-    pub(crate) fn stores_results(&self) -> bool {
-        self.devices.supports(Feature::RegistrationResults)
-    }
-
     /// Makes a result available to polls. Returns it with the operation ID for which the device can poll.
     pub(crate) async fn store_result(
         &self,
         device: &Registrant,
         operation: Operation,
     ) -> Result<Operation, Failure> {
-        if !needs_document(&operation) || !self.stores_results() {
+        if !needs_document(&operation) {
             return Ok(operation);
         }
         let (partition, key) = self.locate(&device.address.registration_id);

@@ -81,17 +81,13 @@ fn with(mut base: Value, more: &Value) -> Value {
 
 impl World {
     fn new() -> World {
-        World::with_scope(3)
-    }
-
-    fn with_scope(level: u32) -> World {
-        let world = World::at_level(level);
+        let world = World::without_scope();
         world.hub.put("provisioning", json!({ "scopes": [SCOPE] }).to_string());
         world
     }
 
     /// A hub without an ID scope.
-    fn at_level(level: u32) -> World {
+    fn without_scope() -> World {
         let settings = HubSettings {
             host_name: "hub.example".into(),
             host_names: vec!["hub.example".into()],
@@ -100,7 +96,6 @@ impl World {
         };
         let hub =
             MemoryHub::new(MemoryOptions { nodes: 2, partitions: 4, settings, ..MemoryOptions::default() });
-        hub.raise_level(level);
         World::on(hub)
     }
 

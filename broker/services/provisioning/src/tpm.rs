@@ -141,7 +141,7 @@ impl Provisioning {
         }
         let secret = challenge_key(stored_keys(&enrolled)?, self.now_secs() / HOUR_SECS);
         let blob = encrypt(&enrolled, Some(given), secret.as_ref())?;
-        if storage_root_key(enrolled.tpm.as_ref())?.is_none() && self.stores_results() {
+        if storage_root_key(enrolled.tpm.as_ref())?.is_none() {
             self.remember_root_key(device, given.storage_root_key.as_deref().unwrap_or_default()).await?;
         }
         Ok(blob)

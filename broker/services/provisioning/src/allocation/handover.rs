@@ -80,7 +80,7 @@ enum Next {
     Dropped(Option<String>),
 }
 
-/// Whether a hub has the steps of a handover. Azure IoT Hub and earlier releases don't.
+/// Whether a hub has the steps of a handover. Azure IoT Hub doesn't.
 pub(super) async fn is_offered_by(registry: &dyn Registry, device_id: &str) -> Result<bool, DpsError> {
     Ok(registry.step(device_id, Step::inspection()).await?.is_some())
 }

@@ -120,7 +120,7 @@ impl LinkedRegistry {
             return Err(self.refused(status, &text));
         }
         if has_cause(&response, Cause::HandoversSupported) {
-            // The error is transient, because the hub's feature level may have risen between the two requests.
+            // The error is transient, because the hub may have been upgraded between the two requests.
             let problem = format!(
                 "supports moves that lose no write, but POST /{STEPS_PATH} gets {refusal}: let that route pass its proxy"
             );
@@ -325,7 +325,7 @@ mod tests {
                 ),
                 // The proxy replaces the bodies of errors too.
                 ("<html>Not found</html>".to_owned(), Some("has answered 404")),
-                // Azure IoT Hub, or an earlier release.
+                // Azure IoT Hub.
                 (missing("device d is not registered"), None),
             ] {
                 for kind in [StepKind::Inspect, StepKind::Delete] {

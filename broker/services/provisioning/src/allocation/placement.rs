@@ -30,7 +30,7 @@ use serde_json::value::to_raw_value;
 
 use super::policy::Hub;
 use super::registry::Registry;
-use super::steps::{self, Step, StepKind, UPDATE, is_offer};
+use super::steps::{Step, StepKind, UPDATE, is_offer};
 use super::{cannot_move, conflict, fence, handover};
 use crate::Provisioning;
 use crate::assignment::{after_reset, count, device_id};
@@ -208,8 +208,7 @@ impl<'a> Placement<'a> {
             return Ok(self.disabled(&identity.id));
         }
         if let Some((source, identity)) = old.as_ref().filter(|_| plan.migrates) {
-            let is_handover = steps::is_supported(&*self.service.devices)
-                && handover::is_offered_by(&**source, &identity.id).await?
+            let is_handover = handover::is_offered_by(&**source, &identity.id).await?
                 && handover::is_offered_by(&*target, &plan.to.device_id).await?;
             if let Some(copy) = new.as_ref().filter(|copy| is_handover || !is_arriving(copy))
                 && let Some(reason) =
@@ -402,7 +401,7 @@ async fn delete_old(
         if let Some(reply) = source.step(&id, delete).await? {
             return if reply.refusal.is_none() { Ok(()) } else { Err(conflict()) };
         }
-        // Azure IoT Hub and earlier releases can't make a deletion depend on the twin, so this check must come last.
+        // Azure IoT Hub can't make a deletion depend on the twin, so this check must come last.
         check_unchanged(source, &id, copied).await?;
     }
     let import_mode = Some(ImportMode::DeleteIfMatchETag);

@@ -139,9 +139,6 @@ impl Registry for OwnRegistry {
     }
 
     async fn step(&self, device_id: &str, step: Step) -> Result<Option<StepReply>, DpsError> {
-        if !steps::can_take(&*self.0, step.step) {
-            return Ok(None);
-        }
         steps::take(&*self.0, device_id, step, true).await.map(Some)
     }
 }

@@ -12,12 +12,11 @@ use fleetline_devices::{
 use fleetline_dps::{DpsCode, DpsError};
 use fleetline_hub::devices::hub::{AskError, DeviceHub, answered};
 use fleetline_hub::http::rest::RestError;
-use fleetline_hub::provisioning::supports_handovers;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{parse_etag, parse_twin_etag};
 use fleetline_iothub::names::check_device_id;
 use fleetline_twins::{DocumentLimits, Section};
-use fleetline_types::{Feature, PartitionId, partition_of_key};
+use fleetline_types::{PartitionId, partition_of_key};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -117,15 +116,6 @@ pub(crate) struct StepReply {
     pub(crate) refusal: Option<String>,
 }
 
-pub(crate) fn is_supported(devices: &dyn DeviceHub) -> bool {
-    devices.supports(Feature::DeviceMoves)
-}
-
-/// Whether this hub's feature level permits a step. A deletion stores no ticket, so it works before handovers do.
-pub(super) fn can_take(devices: &dyn DeviceHub, step: StepKind) -> bool {
-    is_supported(devices) || (step == StepKind::Delete && devices.supports(Feature::Fleet))
-}
-
 /// Whether a response to a step shows a Fleetline hub that has the route, and doesn't let the caller use it.
 pub(crate) fn is_unauthorized(response: &str) -> bool {
     response.contains(&RestError::unauthorized().text)
@@ -138,7 +128,7 @@ pub(crate) async fn take(
     step: Step,
     may_send: bool,
 ) -> Result<StepReply, DpsError> {
-    check(devices, device_id, &step).await?;
+    check(device_id, &step)?;
     match step.step {
         StepKind::Return => bring_back(devices, device_id, &step.ticket).await,
         StepKind::Delete => delete_unchanged(devices, device_id, &step).await,
@@ -280,13 +270,7 @@ pub(super) async fn modules(devices: &dyn DeviceHub, device_id: &str) -> Result<
     }
 }
 
-async fn check(devices: &dyn DeviceHub, device_id: &str, step: &Step) -> Result<(), DpsError> {
-    if !can_take(devices, step.step) && !supports_handovers(devices).await.map_err(dps_error)? {
-        let needed = Feature::DeviceMoves.level();
-        return Err(DpsError::invalid(format!(
-            "moving a device needs feature level {needed}: run `fleetline cluster upgrade finish`"
-        )));
-    }
+fn check(device_id: &str, step: &Step) -> Result<(), DpsError> {
     check_device_id(device_id).map_err(|error| DpsError::invalid(error.to_string()))?;
     let is_plain = step.ticket.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     let shortest = usize::from(!matches!(step.step, StepKind::Return | StepKind::Delete));

@@ -16,15 +16,26 @@ use fleetline_settings::definitions::linked_hubs::LINKED_HUBS;
 use super::*;
 use crate::allocation::policy::{by_weight, candidates};
 use crate::allocation::registry::{OwnRegistry, Registry, Twin};
-use crate::allocation::steps::{Step, StepReply};
+use crate::allocation::steps::{Step, StepKind, StepReply};
 use crate::documents::{RECORDS, Record};
 
 pub(super) const HERE: &str = "hub.example";
 pub(super) const WEST: &str = "west.example";
 
+/// The steps of a move that a linked hub takes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Steps {
+    /// As Azure IoT Hub.
+    None,
+    /// The device moves through the service API, but its deletion depends on its twin.
+    OnlyDelete,
+    All,
+}
+
 /// A hub whose connection breaks after a number of half-calls: before a request arrives, or before its response does.
 pub(super) struct Unreliable {
     registry: OwnRegistry,
+    pub(super) steps: parking_lot::Mutex<Steps>,
     pub(super) remaining: AtomicI64,
     pub(super) on_half_call: parking_lot::Mutex<Option<Box<dyn Fn() + Send>>>,
     /// A hub in which the device's tag becomes 7 during the next change of an identity.
@@ -85,7 +96,13 @@ impl Registry for Unreliable {
     }
 
     async fn step(&self, device_id: &str, step: Step) -> Result<Option<StepReply>, DpsError> {
-        self.call(self.registry.step(device_id, step)).await
+        let steps = *self.steps.lock();
+        match (steps, step.step) {
+            (Steps::All, _) | (Steps::OnlyDelete, StepKind::Delete) => {
+                self.call(self.registry.step(device_id, step)).await
+            }
+            _ => self.call(async { Ok(None) }).await,
+        }
     }
 }
 
@@ -96,18 +113,17 @@ pub(super) struct TwoHubs {
 }
 
 impl TwoHubs {
-    fn new() -> TwoHubs {
-        TwoHubs::at_level(3)
-    }
-
-    pub(super) fn at_level(level: u32) -> TwoHubs {
-        TwoHubs::linking(World::with_scope(level), World::with_scope(level))
+    pub(super) fn new(steps: Steps) -> TwoHubs {
+        let hubs = TwoHubs::linking(World::new(), World::new());
+        *hubs.link.steps.lock() = steps;
+        hubs
     }
 
     pub(super) fn linking(here: World, west: World) -> TwoHubs {
         here.hub.put("linked-hubs", json!({ "hubs": { "west": { "host": WEST } } }).to_string());
         let link = Arc::new(Unreliable {
             registry: OwnRegistry(west.hub.node(1)),
+            steps: parking_lot::Mutex::new(Steps::All),
             remaining: i64::MAX.into(),
             on_half_call: parking_lot::Mutex::new(None),
             concurrent_write: parking_lot::Mutex::new(None),
@@ -165,7 +181,7 @@ fn policy(updates: bool, migrates: bool) -> Value {
 
 #[tokio::test]
 async fn the_reprovision_policy_decides_what_moves() {
-    let hubs = TwoHubs::new();
+    let hubs = TwoHubs::new(Steps::None);
     hubs.enroll(WEST, json!({})).await;
     let first = hubs.register().await.unwrap();
     assert_eq!(hubs.west.identity("pump").unwrap().device.spec.auth.primary_key, KEY);
@@ -196,7 +212,7 @@ async fn an_interrupted_move_loses_nothing_and_enables_at_most_one_identity() {
         [(HERE, WEST, WEST), (HERE, WEST, HERE), (WEST, HERE, HERE), (WEST, HERE, WEST)]
     {
         for half_calls in 0.. {
-            let hubs = TwoHubs::new();
+            let hubs = TwoHubs::new(Steps::None);
             hubs.enroll(from, json!({})).await;
             hubs.assigned().await;
             hubs.set_tag(from, 1);
@@ -226,7 +242,7 @@ async fn an_interrupted_move_loses_nothing_and_enables_at_most_one_identity() {
 
 #[tokio::test]
 async fn a_twin_that_changes_while_it_is_copied_is_copied_again() {
-    let hubs = TwoHubs::new();
+    let hubs = TwoHubs::new(Steps::None);
     hubs.enroll(HERE, json!({})).await;
     hubs.assigned().await;
     hubs.enroll(WEST, json!({})).await;
@@ -240,7 +256,7 @@ async fn a_twin_that_changes_while_it_is_copied_is_copied_again() {
 #[tokio::test]
 async fn a_disabled_device_cannot_escape_to_another_hub() {
     for (from, to) in [(HERE, WEST), (WEST, HERE), (WEST, WEST)] {
-        let hubs = TwoHubs::new();
+        let hubs = TwoHubs::new(Steps::None);
         hubs.enroll(from, json!({})).await;
         hubs.assigned().await;
         hubs.world(from).disable_identity("pump");
@@ -252,13 +268,13 @@ async fn a_disabled_device_cannot_escape_to_another_hub() {
 
 #[tokio::test]
 async fn a_device_whose_registration_was_deleted_moves_with_its_data() {
-    for level in [3, fleetline_types::FEATURE_LEVEL] {
+    for steps in [Steps::None, Steps::All] {
         for (from, to, more) in [
             (WEST, HERE, policy(true, true)),
             (WEST, HERE, policy(false, false)),
             (HERE, WEST, policy(false, false)),
         ] {
-            let hubs = TwoHubs::at_level(level);
+            let hubs = TwoHubs::new(steps);
             hubs.enroll(from, json!({})).await;
             hubs.assigned().await;
             hubs.set_tag(from, 1);
@@ -270,14 +286,14 @@ async fn a_device_whose_registration_was_deleted_moves_with_its_data() {
             hubs.here.first.clean_up(hubs.here.hub.partition_of("pump")).await.unwrap();
             hubs.enroll(to, more).await;
             assert_eq!(hubs.assigned().await, (to.to_owned(), Substatus::DeviceDataMigrated));
-            assert_eq!((hubs.enabled_in(), hubs.tag(to)), (vec![to], json!(1)), "level {level}, from {from}");
+            assert_eq!((hubs.enabled_in(), hubs.tag(to)), (vec![to], json!(1)), "{steps:?}, from {from}");
         }
     }
 }
 
 #[tokio::test]
 async fn a_deleted_registration_is_forgotten_with_its_device() {
-    let hubs = TwoHubs::new();
+    let hubs = TwoHubs::new(Steps::None);
     hubs.enroll(WEST, json!({})).await;
     hubs.assigned().await;
     hubs.here.ok("DELETE /registrations/pump", &Value::Null).await;
@@ -297,7 +313,7 @@ async fn a_deleted_registration_is_forgotten_with_its_device() {
 
 #[tokio::test]
 async fn a_device_leaves_a_dead_hub_once_that_hub_is_unlinked() {
-    let hubs = TwoHubs::new();
+    let hubs = TwoHubs::new(Steps::None);
     hubs.enroll(WEST, json!({})).await;
     hubs.assigned().await;
     hubs.link.remaining.store(0, Ordering::Relaxed);
@@ -332,7 +348,7 @@ fn weights_divide_the_devices_and_a_new_hub_moves_only_its_share() {
 
 #[tokio::test]
 async fn an_allocation_that_cannot_work_is_refused() {
-    let hubs = TwoHubs::new();
+    let hubs = TwoHubs::new(Steps::None);
     let webhook = |url: &str| json!({ "allocationPolicy": "custom", "customAllocationDefinition": { "webhookUrl": url } });
     for (fields, expected) in [
         (json!({ "iotHubs": ["east.example"] }), "linked-hubs"),
@@ -408,7 +424,9 @@ async fn a_restored_hub_calls_neither_webhooks_nor_linked_hubs() {
 fn hubs_with_a_node_behind() -> TwoHubs {
     let mut here = World::new();
     here.fall_behind();
-    TwoHubs::linking(here, World::new())
+    let hubs = TwoHubs::linking(here, World::new());
+    *hubs.link.steps.lock() = Steps::None;
+    hubs
 }
 
 #[tokio::test(start_paused = true)]
@@ -505,7 +523,7 @@ async fn a_node_that_freezes_during_a_move_does_not_create_the_identity_again() 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_freezes_before_it_creates_an_identity_leaves_none_after_the_first_link() {
     for shares_partition in [true, false] {
-        let mut here = World::with_scope(fleetline_types::FEATURE_LEVEL);
+        let mut here = World::new();
         here.fall_behind();
         let hubs = TwoHubs::linking(here, World::new());
         let hub = &hubs.here.hub;

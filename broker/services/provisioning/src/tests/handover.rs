@@ -1,4 +1,4 @@
-//! Moves between two hubs at the newest feature level, which must lose no acknowledged write.
+//! Moves between two Fleetline hubs, which must lose no acknowledged write.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -9,10 +9,10 @@ use fleetline_dps::registration::{Status, Substatus};
 use fleetline_hub::memory::PartitionBackup;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_twins::Section;
-use fleetline_types::{FEATURE_LEVEL, PartitionId};
+use fleetline_types::PartitionId;
 use parking_lot::Mutex;
 
-use super::allocation::{HERE, TwoHubs, WEST};
+use super::allocation::{HERE, Steps, TwoHubs, WEST};
 use super::*;
 use crate::allocation::registry::{OwnRegistry, Registry};
 use crate::allocation::steps::{Step, StepKind, is_unauthorized};
@@ -93,7 +93,7 @@ async fn failure(hubs: &TwoHubs) -> String {
 
 /// The device is in `from`, and its enrollment names `to`.
 async fn about_to_move(from: &str, to: &str) -> TwoHubs {
-    let hubs = TwoHubs::at_level(FEATURE_LEVEL);
+    let hubs = TwoHubs::new(Steps::All);
     hubs.enroll(from, json!({})).await;
     hubs.assigned().await;
     hubs.enroll(to, json!({})).await;
@@ -162,8 +162,8 @@ async fn a_device_moves_there_and_back_with_all_its_data() {
 
 #[tokio::test]
 async fn the_live_twin_replaces_a_stale_copy_in_the_new_hub() {
-    for level in [3, FEATURE_LEVEL] {
-        let hubs = TwoHubs::at_level(level);
+    for steps in [Steps::None, Steps::All] {
+        let hubs = TwoHubs::new(steps);
         hubs.enroll(HERE, json!({})).await;
         hubs.assigned().await;
         let here = &hubs.here.hub;
@@ -174,8 +174,8 @@ async fn the_live_twin_replaces_a_stale_copy_in_the_new_hub() {
         hubs.enroll(WEST, json!({})).await;
         assert_eq!(hubs.assigned().await, (WEST.to_owned(), Substatus::DeviceDataMigrated));
         let moved = hubs.west.hub.view(&pump());
-        assert_eq!(tags(&hubs.west.hub, &pump()), json!({ "v": 1 }), "level {level}");
-        assert!(Section::decode(&moved.twin.desired).unwrap().document.is_empty(), "level {level}");
+        assert_eq!(tags(&hubs.west.hub, &pump()), json!({ "v": 1 }), "{steps:?}");
+        assert!(Section::decode(&moved.twin.desired).unwrap().document.is_empty(), "{steps:?}");
         assert_eq!((moved.device.spec.edge, moved.device.spec.auth.primary_key.as_str()), (true, KEY));
     }
 }
@@ -409,7 +409,7 @@ async fn pack(world: &World) {
 
 #[tokio::test]
 async fn a_registration_whose_identity_is_refused_leaves_no_record() {
-    let world = World::with_scope(FEATURE_LEVEL);
+    let world = World::new();
     world.ok("PUT /enrollments/pump", &with_keys(KEY)).await;
     create(&world.hub, pump(), DeviceSpec::default(), &json!({}));
     pack(&world).await;
@@ -420,7 +420,7 @@ async fn a_registration_whose_identity_is_refused_leaves_no_record() {
 
 #[tokio::test]
 async fn enabling_a_returned_device_lets_its_modules_in_again() {
-    let world = World::with_scope(FEATURE_LEVEL);
+    let world = World::new();
     create(&world.hub, pump(), DeviceSpec { edge: true, ..DeviceSpec::default() }, &json!({}));
     create(&world.hub, DeviceKey::module("pump", "filter"), DeviceSpec::default(), &json!({}));
     pack(&world).await;
@@ -435,10 +435,10 @@ async fn enabling_a_returned_device_lets_its_modules_in_again() {
 
 /// A move through the service API is interrupted at every point before the device has left.
 #[tokio::test]
-async fn a_move_becomes_a_handover_when_the_feature_level_rises() {
+async fn a_move_becomes_a_handover_when_the_linked_hub_gets_the_steps() {
     for (from, to) in [(HERE, WEST), (WEST, HERE)] {
         for half_calls in 0.. {
-            let hubs = TwoHubs::at_level(3);
+            let hubs = TwoHubs::new(Steps::None);
             hubs.enroll(from, json!({})).await;
             hubs.assigned().await;
             hubs.enroll(to, json!({})).await;
@@ -448,8 +448,7 @@ async fn a_move_becomes_a_handover_when_the_feature_level_rises() {
                 break;
             }
             hubs.link.remaining.store(i64::MAX, Ordering::Relaxed);
-            hubs.here.hub.raise_level(FEATURE_LEVEL);
-            hubs.west.hub.raise_level(FEATURE_LEVEL);
+            *hubs.link.steps.lock() = Steps::All;
             assert!(try_apply(&hubs.world(from).hub, message(pump(), "kept", 1)));
             hubs.assigned().await;
             assert_eq!(hubs.enabled_in(), [to], "from {from}, broken after {half_calls}");
@@ -473,9 +472,9 @@ async fn a_device_with_too_much_data_stays() {
 
 #[tokio::test]
 async fn a_copy_with_its_own_data_stops_the_move_and_changes_neither_hub() {
-    for level in [3, FEATURE_LEVEL] {
+    for steps in [Steps::None, Steps::All] {
         for (has_module, reason) in [(false, "both hubs"), (true, "the module deleted")] {
-            let hubs = TwoHubs::at_level(level);
+            let hubs = TwoHubs::new(steps);
             hubs.enroll(HERE, json!({})).await;
             hubs.assigned().await;
             let (here, west) = (&hubs.here.hub, &hubs.west.hub);
@@ -487,15 +486,11 @@ async fn a_copy_with_its_own_data_stops_the_move_and_changes_neither_hub() {
             }
             let before = [here.view(&pump()), west.view(&pump())];
             hubs.enroll(WEST, json!({})).await;
-            assert!(failure(&hubs).await.contains(reason), "level {level}");
-            assert_eq!(
-                ([here.view(&pump()), west.view(&pump())], tickets(&hubs)),
-                (before, 0),
-                "level {level}"
-            );
+            assert!(failure(&hubs).await.contains(reason), "{steps:?}");
+            assert_eq!(([here.view(&pump()), west.view(&pump())], tickets(&hubs)), (before, 0), "{steps:?}");
             delete(west);
-            assert_eq!(hubs.assigned().await.0, WEST, "level {level}");
-            assert_eq!(tags(west, &pump()), json!({ "v": 0 }), "level {level}");
+            assert_eq!(hubs.assigned().await.0, WEST, "{steps:?}");
+            assert_eq!(tags(west, &pump()), json!({ "v": 0 }), "{steps:?}");
         }
     }
 }
@@ -633,7 +628,7 @@ async fn a_policy_that_cannot_send_moves_only_devices_without_messages() {
 
 #[tokio::test]
 async fn the_route_refuses_bad_steps_and_weak_policies() {
-    let world = World::with_scope(FEATURE_LEVEL);
+    let world = World::new();
     let route = "POST /hub/provisioning/moves/pump";
     let reserve = json!({ "step": "reserve", "ticket": "t" });
     let version = world.ok(route, &reserve).await["version"].take();

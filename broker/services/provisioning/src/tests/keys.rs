@@ -201,7 +201,7 @@ async fn a_node_that_has_missed_the_disabling_of_a_group_admits_no_device() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_has_missed_the_id_scope_admits_an_enrolled_device() {
-    let mut world = World::at_level(3);
+    let mut world = World::without_scope();
     world.fall_behind();
     let behind = &world.second;
     world.hub.put("provisioning", json!({ "scopes": [SCOPE] }).to_string());
@@ -214,7 +214,7 @@ async fn a_node_that_has_missed_the_id_scope_admits_an_enrolled_device() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_learns_the_id_scope_late_applies_the_current_ip_rules() {
-    let mut world = World::at_level(3);
+    let mut world = World::without_scope();
     world.fall_behind();
     let behind = &world.second;
     world.hub.put("provisioning", json!({ "scopes": [SCOPE] }).to_string());

@@ -120,11 +120,10 @@ async fn a_device_registers_and_polls() {
             client.request(&poll, " ").await,
             ("$dps/registrations/res/200/?$rid=3".to_owned(), done.clone())
         );
-        // Programs for release 0.3.0 wait for the status 200, and its demo accepts no other status.
+        // A client that doesn't poll waits for the status 200.
         let (topic, _) = client.request("$dps/registrations/PUT/iotdps-register/?rid=4", "{}").await;
         assert_eq!(topic, "$dps/registrations/res/202/?$rid=&retry-after=1");
         assert_eq!(client.next().await, format!("$dps/registrations/res/200/?$rid= {done}"));
-        assert_eq!(client.request(&topics::register("1"), "").await.0, "$dps/registrations/res/200/?$rid=1");
         client.publish("devices/pump/messages/events/", "21.5").await;
         assert_eq!(client.next().await, "closed");
         let refusals = world.ok("GET /hub/provisioning/refusals", &Value::Null).await;
@@ -135,16 +134,14 @@ async fn a_device_registers_and_polls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_result_that_cannot_be_polled_has_the_status_200() {
-    for (level, status) in [(3, "/res/200/"), (fleetline_types::FEATURE_LEVEL, "/res/202/")] {
-        let world = World::with_scope(level);
-        world.ok("PUT /enrollments/pump", &with_keys(KEY)).await;
-        world.register(&world.device("pump", KEY)).await.unwrap();
-        world.disable_identity("pump");
-        let mut client = Client::connect(&world, Version::V311, KEY).await.accepted().await;
-        let (topic, body) = client.request(&topics::register("2"), "{}").await;
-        assert!(topic.contains(status) && body["status"] == "disabled", "level {level}: {topic} {body}");
-    }
+async fn the_result_for_a_disabled_device_can_be_polled() {
+    let world = World::new();
+    world.ok("PUT /enrollments/pump", &with_keys(KEY)).await;
+    world.register(&world.device("pump", KEY)).await.unwrap();
+    world.disable_identity("pump");
+    let mut client = Client::connect(&world, Version::V311, KEY).await.accepted().await;
+    let (topic, body) = client.request(&topics::register("2"), "{}").await;
+    assert!(topic.contains("/res/202/") && body["status"] == "disabled", "{topic} {body}");
 }
 
 #[tokio::test(start_paused = true)]

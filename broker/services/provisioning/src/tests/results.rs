@@ -2,7 +2,7 @@
 
 use fleetline_devices::DeleteDevice;
 use fleetline_dps::registration::{RegistrationState, Status};
-use fleetline_types::{FEATURE_LEVEL, PartitionId};
+use fleetline_types::PartitionId;
 
 use super::*;
 
@@ -22,7 +22,7 @@ async fn listed(world: &World) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn another_node_answers_a_poll_with_the_payload_until_it_expires() {
-    let world = World::with_scope(FEATURE_LEVEL);
+    let world = World::new();
     world.ok("PUT /enrollments/pump", &with_keys(KEY)).await;
     let device = world.device("pump", KEY);
     let plain = world.register(&device).await.unwrap();
@@ -52,7 +52,7 @@ async fn another_node_answers_a_poll_with_the_payload_until_it_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn a_poll_gets_the_reason_of_a_failed_or_disabled_registration() {
-    let world = World::with_scope(FEATURE_LEVEL);
+    let world = World::new();
     let disabled = json!({ "provisioningStatus": "disabled" });
     world.hub.put("linked-hubs", json!({ "hubs": { "west": { "host": "west.example" } } }).to_string());
     world

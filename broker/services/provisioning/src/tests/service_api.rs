@@ -182,11 +182,8 @@ async fn registrations_are_listed_by_group_and_can_be_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_enrollment_needs_level_3_and_generates_a_scope() {
-    let world = World::at_level(2);
-    let refused = world.call("PUT /enrollmentGroups/plant", "", &with_keys(KEY)).await;
-    assert!(refused.body["message"].as_str().unwrap().contains("fleetline cluster upgrade finish"));
-    world.hub.raise_level(3);
+async fn the_first_enrollment_generates_a_scope() {
+    let world = World::without_scope();
     let mut scopes = BTreeSet::new();
     for request in ["PUT /enrollmentGroups/plant", "PUT /enrollments/pump"] {
         world.ok(request, &with_keys(KEY)).await;

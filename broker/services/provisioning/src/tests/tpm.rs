@@ -100,7 +100,7 @@ async fn an_enrollment_needs_a_usable_key() {
 /// IoT Edge sends the keys only when it asks for the challenge, and reads its key for the hub only from the poll.
 #[tokio::test(start_paused = true)]
 async fn the_root_key_of_the_challenge_is_enough_and_the_poll_has_the_key() {
-    let world = World::with_scope(fleetline_types::FEATURE_LEVEL);
+    let world = World::new();
     world.ok("PUT /enrollments/pump", &enrollment(&keys(ENDORSEMENT_KEY, None))).await;
     let device = answering(&world, 0).await;
     world.first.tpm_challenge(&device, &keys(ENDORSEMENT_KEY, Some(ROOT_KEY))).await.unwrap();
@@ -112,7 +112,7 @@ async fn the_root_key_of_the_challenge_is_enough_and_the_poll_has_the_key() {
 /// A device that repeats its request may still poll for the operation of the first response.
 #[tokio::test(start_paused = true)]
 async fn an_unchanged_registration_keeps_its_operation_id() {
-    let world = World::with_scope(fleetline_types::FEATURE_LEVEL);
+    let world = World::new();
     world.ok("PUT /enrollments/pump", &enrollment(&keys(ENDORSEMENT_KEY, Some(ROOT_KEY)))).await;
     let device = answering(&world, 0).await;
     let first = world.register(&device).await.unwrap();
