@@ -35,4 +35,4 @@ pub use package::DOCUMENTS;
 pub(crate) use package::{Package, StoredWorkflow};
 pub(crate) use signed_urls::{Grant, path_of};
 pub(crate) use sources::{Source, kind_of_records};
-pub(crate) use unenforced::Unenforced;
+pub(crate) use unenforced::access_issues;

@@ -37,7 +37,7 @@ use fleetline_expression::Value;
 use fleetline_functions::Functions;
 use fleetline_hub::cluster::Cluster;
 use fleetline_runtime::health::Finding;
-use fleetline_types::{Feature, partition_of_key};
+use fleetline_types::partition_of_key;
 use fleetline_workflow::connectors::{Connection, IDENTITY_CONNECTION, Smtp};
 use fleetline_workflow::{Call, MAIL_PROGRESS, Purpose};
 use http::{HeaderMap, HeaderValue};
@@ -94,15 +94,10 @@ impl Connectors {
         self.mailer.health_issues()
     }
 
-    fn tracks_recipients(&self) -> bool {
-        self.cluster.devices().supports(Feature::MailRecipients)
-    }
-
     fn try_prepare(self: Arc<Self>, context: &CallContext, call: &Call) -> Result<Prepared, Failure> {
         let memory = context.memory.clone();
-        let sign = (matches!(call.purpose, Purpose::Subscribe { .. }) && self.tracks_recipients())
-            .then(|| approval_signer(context, call));
-        Ok(match Attempt::of(call, &|name| context.app.connection(name), sign)? {
+        let sign = || approval_signer(context, call);
+        Ok(match Attempt::of(call, &|name| context.app.connection(name), &sign)? {
             Attempt::Nothing => Prepared::Done(for_interpreter(Ok(done()))),
             Attempt::Http { inputs, is_host_computed } => {
                 self.http(context, call, inputs, is_host_computed)?
@@ -175,9 +170,7 @@ impl Connectors {
             server,
             letter,
             progress: call.inputs[MAIL_PROGRESS].clone(),
-            can_resume: self.tracks_recipients(),
             is_retried: !call.at_most_once,
-            attempt: call.attempt,
         };
         let work = Box::pin(async move {
             let own_name = self.cluster.devices().settings().host_name.clone();

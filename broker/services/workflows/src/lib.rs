@@ -7,7 +7,7 @@
 //! | `calls`, `connections` | Performs what a step does outside its run |
 //! | `durable` | Runs the orchestrations of Durable Functions on the engine |
 //! | `rest` | Serves the management API, request triggers and callbacks |
-//! | `trigger_state` | Reads what the partitions store about triggers |
+//! | `trigger_state` | What the partitions store about triggers |
 //!
 //! Not here: the language (`protocol/workflow`), and the stored rows of runs (`broker/state/runs`).
 #![deny(missing_docs)]

@@ -82,7 +82,7 @@ impl Service for Workflows {
                 "if all partitions are available, deploy the app again with `fleetline workflows deploy`";
             issues.push(issue("workflow-app-not-loaded", app, what, todo));
         }
-        issues.extend(self.api.unenforced.issues(&self.api.apps.catalog()));
+        issues.extend(crate::apps::access_issues(&self.api.apps.catalog()));
         issues.extend(self.engine.health_issues());
         issues.extend(self.connectors.health_issues());
         issues

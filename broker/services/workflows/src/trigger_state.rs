@@ -1,13 +1,8 @@
-//! What the partitions store about a workflow's triggers. The engine writes it, and a change of an app reads it.
+//! What the partitions store about a workflow's triggers.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::devices::runs::Runs;
-use fleetline_hub::stream::HubError;
-use fleetline_types::PartitionId;
 use prost::Message;
 
 /// The state of a workflow's triggers in one partition.
@@ -25,10 +20,10 @@ pub(crate) struct Triggers {
     /// The incarnations of the workflow that may have live runs. So a deletion is noticed without reading the runs.
     #[prost(uint32, repeated, tag = "4")]
     pub(crate) incarnations: Vec<u32>,
-    /// The alarms for a trigger with `collectFor`, in the partition of the workflow's name. It exists from feature level 5 on.
+    /// The alarms for a trigger with `collectFor`, in the partition of the workflow's name.
     #[prost(message, optional, tag = "5")]
     pub(crate) collection: Option<Collection>,
-    /// When a run has failed that no successful run has followed. It exists from feature level 5 on.
+    /// When a run has failed that no successful run has followed.
     #[prost(uint64, optional, tag = "6")]
     pub(crate) failed_ms: Option<u64>,
 }
@@ -64,23 +59,4 @@ pub(crate) struct RecordMark {
     /// A restore can give an offset to another record, which then has a later time.
     #[prost(uint64, tag = "3")]
     pub(crate) enqueued_ms: u64,
-}
-
-/// The partitions of devices and those of MQTT topics.
-pub(crate) fn partitions(devices: &dyn DeviceHub) -> Vec<PartitionId> {
-    let topics = (devices.leaders().borrow().len() as u32).saturating_sub(devices.partitions());
-    (0..devices.partitions()).map(PartitionId).chain((0..topics).map(PartitionId::of_topics)).collect()
-}
-
-/// A workflow's [`Triggers::stream_since_ms`], read at the partition's leader.
-pub(crate) async fn stream_since_ms(
-    devices: Arc<dyn DeviceHub>,
-    partition: PartitionId,
-    workflow: &str,
-) -> Result<Option<u64>, HubError> {
-    let (_, rows) = Runs::new(devices, partition).summary(workflow).await?;
-    let Some(row) = rows.into_iter().find(|row| row.workflow == workflow) else { return Ok(None) };
-    let triggers =
-        Triggers::decode(row.trigger_state).map_err(|error| HubError::Internal(error.to_string()))?;
-    Ok(triggers.stream_since_ms)
 }

@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 
 use fleetline_access::networks::Networks;
 use fleetline_expression::Value;
-use fleetline_types::Feature;
 use fleetline_workflow::project::{ACCESS_CONTROL, ALLOWED_CALLERS, Problem, Project};
 
 use super::signed_urls::Grant;
@@ -111,16 +110,12 @@ impl AddressRange {
     }
 }
 
-/// The warnings of a deployment about its address lists, at this feature level.
-pub(super) fn warnings(project: &Project, level: u32) -> Vec<Problem> {
+/// The warnings of a deployment about its address lists.
+pub(super) fn warnings(project: &Project) -> Vec<Problem> {
     let mut all = Vec::new();
     for file in project.workflows.iter().filter(|file| !file.definition[ACCESS_CONTROL].is_null()) {
         let mut messages = Vec::new();
         AccessControl::read(&file.definition, &mut messages);
-        if !Feature::CompatibilityOptions.is_enabled_at(level) {
-            messages
-                .push(format!("{ACCESS_CONTROL} has no effect on nodes that run release 0.4.0 or earlier"));
-        }
         let warning = |message| Problem { file: file.file.clone(), line: 1, step: None, message };
         all.extend(messages.into_iter().map(warning));
     }

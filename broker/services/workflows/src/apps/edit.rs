@@ -11,7 +11,6 @@ use fleetline_expression::{Object, Value};
 use fleetline_functions::Functions;
 use fleetline_hub::cluster::RawSetting;
 use fleetline_hub::http::rest::RestError;
-use fleetline_types::Feature;
 use fleetline_workflow::connectors::Connection;
 use fleetline_workflow::project::{self, ACCESS_CONTROL, File, Inputs, Problem, Project};
 use fleetline_workflow::{Bindings, Checked, check};
@@ -19,15 +18,15 @@ use http::StatusCode;
 use tokio::sync::MutexGuard;
 
 use super::blocking::run_blocking;
-use super::deployed::{App, Workflow};
+use super::deployed::App;
 use super::description::describe;
 use super::loader::Apps;
-use super::manifest::{Manifest, Starts, Version, WorkflowState, find, internal, not_found, setting_name};
+use super::manifest::{Manifest, Version, WorkflowState, find, internal, not_found, setting_name};
 use super::package::{BLOBS, Package, add_stored_secrets, is_listed, mark_secure};
-use super::sources::{Reading, Source, SourceStart, kind_of_records};
-use super::trigger_changes::{Triggers, hash_of_triggers};
-use super::{access_control, alarms, shown_responses};
-use crate::{connections, trigger_state};
+use super::sources::{SourceStart, kind_of_records};
+use super::trigger_changes::{hash_of_triggers, schedules_of};
+use super::{access_control, alarms, shown_responses, unenforced};
+use crate::connections;
 
 const APPS_MAX: usize = 32;
 /// Each of these workflows has a checkpoint in every partition, and checkpoints are shared with other readers.
@@ -51,6 +50,8 @@ pub(crate) struct Edit<'a> {
     draft: Option<Arc<Project>>,
     /// Where new workflows and new sources of records begin, if not at the present.
     from_ms: Option<u64>,
+    /// The value of [`Version::may_lack_access_rules`] for a new version.
+    may_lack_access_rules: Vec<String>,
 }
 
 /// A new or changed workflow. Whatever is omitted keeps its value.
@@ -70,13 +71,6 @@ impl<'a> Edit<'a> {
         check_name("an app", name).map_err(RestError::invalid)?;
         let turn = apps.editing.lock().await;
         apps.cluster.latest_settings().await?;
-        let level = apps.cluster.devices().feature_level();
-        if !Feature::Workflows.is_enabled_at(level) {
-            return Err(RestError::invalid(format!(
-                "workflows need feature level {}, and this cluster is at level {level}: run `fleetline cluster upgrade`",
-                Feature::Workflows.level()
-            )));
-        }
         let stored = apps.cluster.setting(&setting_name(name));
         let manifest = Manifest::read(&stored)?;
         Ok(Edit {
@@ -84,6 +78,7 @@ impl<'a> Edit<'a> {
             _turn: turn,
             stored,
             name: name.to_ascii_lowercase(),
+            may_lack_access_rules: unenforced::may_lack_access_rules(&manifest),
             manifest,
             removed: Vec::new(),
             draft: None,
@@ -112,19 +107,6 @@ impl<'a> Edit<'a> {
         Ok(describe(&manifest, &package, self.shows_responses()))
     }
 
-    /// Whether a hub file's change waits for a higher feature level, because it only adds access rules to the app `before`.
-    ///
-    /// Release 0.4.0 starts with such a file only while the stored app lacks the rules, and a rollback must stay possible.
-    pub(crate) fn postpones_access_rules(&self, before: &serde_json::Value) -> bool {
-        let is_early = !self.apps.cluster.devices().supports(Feature::CompatibilityOptions);
-        let Some(project) = self.draft.as_ref().filter(|_| is_early) else { return false };
-        let mut manifest = self.manifest.clone();
-        let mut package = Package::split(project, &mut manifest);
-        let rules =
-            package.workflows.values_mut().filter_map(|stored| stored.definition.remove(ACCESS_CONTROL));
-        rules.count() > 0 && describe(&manifest, &package, self.shows_responses()) == *before
-    }
-
     /// The stored spelling of a workflow's name.
     pub(crate) fn workflow_name(&self, name: &str) -> Result<String, RestError> {
         let found = find(&self.manifest.workflows, name).map(|(name, _)| name.clone());
@@ -141,6 +123,7 @@ impl<'a> Edit<'a> {
     ) -> Result<Vec<String>, RestError> {
         let project = self.read(files, parameters, settings).await?;
         self.from_ms = from_ms;
+        self.may_lack_access_rules.clear();
         self.follow_workflows(&project).await;
         let ignored = project.ignored.clone();
         self.draft = Some(Arc::new(project));
@@ -167,6 +150,7 @@ impl<'a> Edit<'a> {
 
         let mut project = package.project(&self.manifest);
         project.workflows.retain(|file| !file.name.eq_ignore_ascii_case(name));
+        self.may_lack_access_rules.retain(|other| !other.eq_ignore_ascii_case(name));
         project.problems = read.problems;
         for mut file in read.workflows {
             file.stateless = change.stateless.unwrap_or(previous.stateless);
@@ -193,6 +177,7 @@ impl<'a> Edit<'a> {
         let mut project = self.active_project().await?;
         project.workflows.retain(|file| file.name != name);
         self.manifest.secrets.remove(&name);
+        self.may_lack_access_rules.retain(|other| *other != name);
         self.follow_workflows(&project).await;
         self.draft = Some(Arc::new(project));
         Ok(())
@@ -240,12 +225,6 @@ impl<'a> Edit<'a> {
         let invalid = |cause| RestError::invalid(format!("the connection {name} is invalid: {cause}"));
         let connection = Connection::from_json(json).map_err(invalid)?;
         connections::check(&connection, &self.apps.cluster.address_rule()).map_err(invalid)?;
-        let needed = Feature::WorkflowStreams.level();
-        if receives_from_stream(&connection)
-            && !self.apps.cluster.devices().supports(Feature::WorkflowStreams)
-        {
-            return Err(invalid(format!("receiveFrom needs feature level {needed}")));
-        }
         self.disconnect(name);
         self.manifest.connections.insert(name.to_owned(), connection);
         Ok(())
@@ -297,8 +276,8 @@ impl<'a> Edit<'a> {
             };
             let mut checked = check(&project, &bindings);
             alarms::check(&project, &*devices, &mut checked);
-            checked.warnings.extend(access_control::warnings(&project, devices.feature_level()));
-            if let Err(message) = shown_responses::choice(&project) {
+            checked.warnings.extend(access_control::warnings(&project));
+            if let Err(message) = shown_responses::choice(&project.settings) {
                 checked.problems.push(Problem { file: app.clone(), line: 1, step: None, message });
             }
             let others = catalog
@@ -339,11 +318,14 @@ impl<'a> Edit<'a> {
             let version = self.manifest.versions.last().map_or(1, |last| last.version + 1);
             added = Some(package.clone());
             let shows_responses = self.shows_responses();
+            let may_lack_access_rules = Some(self.may_lack_access_rules.clone())
+                .filter(|names| !shows_responses || !names.is_empty());
             self.manifest.versions.push(Version {
                 version,
                 package,
                 at_ms: devices.now_ms(),
                 shows_responses,
+                may_lack_access_rules,
             });
             self.manifest.active = version;
         }
@@ -373,13 +355,8 @@ impl<'a> Edit<'a> {
         let after = self.compile(self.manifest.clone(), self.draft.as_deref()).await;
         let Some((before, after)) = before.zip(after) else {
             // Any source may be an old one, and this choice skips no records.
-            let level = self.apps.cluster.devices().feature_level();
-            let may_add_source = !self.is_new() && !Feature::WorkflowSources.is_enabled_at(level);
             for state in self.manifest.workflows.values_mut() {
                 state.begin_no_later_than(self.from_ms);
-                if may_add_source {
-                    state.pin_start();
-                }
             }
             return Ok(Vec::new());
         };
@@ -394,8 +371,7 @@ impl<'a> Edit<'a> {
                 continue;
             }
             let (had, has) = (before.readings(old), after.readings(new));
-            let starts = starts_for(self.apps, old, &had, &has).await?;
-            if state.follow_sources(&had, &has, wanted, starts) {
+            if state.follow_sources(&had, &has, wanted) {
                 let message = format!(
                     "--from doesn't apply to the new trigger, which continues at the position of the workflow's other \
                      triggers: `fleetline workflows enable {} --from TIME` makes all of them read from that time",
@@ -455,9 +431,10 @@ impl<'a> Edit<'a> {
 
     /// The value of [`Version::shows_responses`] after the change.
     fn shows_responses(&self) -> bool {
-        let chosen = self.draft.as_ref().and_then(|project| shown_responses::choice(project).ok()?);
+        let chosen =
+            self.draft.as_ref().and_then(|project| shown_responses::choice(&project.settings).ok()?);
         let inherited = self.manifest.active().is_none_or(|version| version.shows_responses);
-        self.apps.cluster.devices().supports(Feature::ShownResponses) && chosen.unwrap_or(inherited)
+        chosen.unwrap_or(inherited)
     }
 
     async fn active_project(&self) -> Result<Project, RestError> {
@@ -503,7 +480,6 @@ impl<'a> Edit<'a> {
     /// Gives each workflow of the project a state, and drops the other states. A disabled workflow stays disabled.
     async fn follow_workflows(&mut self, project: &Project) {
         let stored = self.stored_project().await.unwrap_or_default();
-        let can_move = self.apps.cluster.devices().supports(Feature::MovedSchedules);
         let now_ms = self.apps.cluster.devices().now_ms();
         let mut before = std::mem::take(&mut self.manifest.workflows);
         for file in &project.workflows {
@@ -521,16 +497,12 @@ impl<'a> Edit<'a> {
                     ..WorkflowState::default()
                 }
             });
-            let current = Triggers::of(project, file);
             let has_moved = match stored.workflows.iter().find(|earlier| earlier.name == file.name) {
-                Some(earlier) => current.schedules != Triggers::of(&stored, earlier).schedules,
+                Some(earlier) => schedules_of(project, file) != schedules_of(&stored, earlier),
                 None => state.triggers != triggers,
             };
-            if has_moved && can_move {
+            if has_moved {
                 state.moved_ms = Some(now_ms);
-            } else if has_moved && !current.reads_records {
-                // Starting over would skip the unread records of stream triggers.
-                state.restart(now_ms, None);
             }
             state.triggers = triggers;
             state.enabled &= file.enabled;
@@ -541,45 +513,6 @@ impl<'a> Edit<'a> {
             self.removed = before.into_keys().collect();
         }
     }
-}
-
-/// Where a workflow that goes from the readings `before` to `after` can store the start of a new source.
-///
-/// # Errors
-/// If a partition doesn't say whether it has a checkpoint. A guess would skip records or start runs for old ones.
-async fn starts_for(
-    apps: &Apps,
-    workflow: &Workflow,
-    before: &[Reading],
-    after: &[Reading],
-) -> Result<Starts, RestError> {
-    let devices = apps.cluster.devices();
-    if devices.supports(Feature::WorkflowSources) {
-        return Ok(Starts::Own);
-    }
-    let was_read = |source: &Source| before.iter().any(|reading| reading.source == *source);
-    let adds_source = after.iter().any(|reading| !was_read(&reading.source));
-    if !adds_source || !after.iter().any(|reading| before.contains(reading)) {
-        // The answer would change nothing.
-        return Ok(Starts::CommonInUse);
-    }
-    if workflow.state.from_ms.is_some() {
-        // Adding a source sets `from_ms`. If it was removed just before, its checkpoints may be about to be deleted.
-        return Ok(Starts::CommonInUse);
-    }
-    for partition in trigger_state::partitions(&*devices) {
-        if was_read(&Source::of_partition(partition)) {
-            let since_ms = trigger_state::stream_since_ms(devices.clone(), partition, &workflow.id).await?;
-            if since_ms != Some(workflow.state.since_ms) {
-                return Ok(Starts::CommonInUse);
-            }
-        }
-    }
-    Ok(Starts::CommonUnused)
-}
-
-fn receives_from_stream(connection: &Connection) -> bool {
-    matches!(connection, Connection::Stream(stream) if !stream.receive_from.is_empty())
 }
 
 pub(crate) fn reads_stream(workflow: &fleetline_workflow::Workflow) -> bool {

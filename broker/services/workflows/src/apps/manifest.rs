@@ -1,4 +1,4 @@
-//! An app's manifest: the hub setting `workflow-app/<app>`, stored as JSON from feature level 3 on.
+//! An app's manifest: the hub setting `workflow-app/<app>`, stored as JSON.
 //!
 //! The manifest has everything that a rollback must not undo: connections, secrets, keys and the state of each workflow.
 
@@ -47,6 +47,9 @@ pub(crate) struct Version {
     /// See `Bindings::shows_responses`. The author of an earlier version may rely on hidden responses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) shows_responses: bool,
+    /// The workflows that may be unchanged since release 0.3.0 stored them. `unenforced` says what `None` means.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) may_lack_access_rules: Option<Vec<String>>,
 }
 
 /// Whether a workflow's triggers start runs, and from when.
@@ -54,15 +57,14 @@ pub(crate) struct Version {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct WorkflowState {
     pub(crate) enabled: bool,
-    /// When the triggers last started over: at creation, at enabling, or at a request to read from a given time. Below
-    /// feature level 4, also when the schedule of a workflow without stream triggers changed.
+    /// When the triggers last started over: at creation, at enabling, or at a request to read from a given time.
     pub(crate) since_ms: u64,
     /// The time of the first record of the sources that `sources` lacks, if that isn't `since_ms`.
     pub(super) from_ms: Option<u64>,
-    /// The sources that were added after `since_ms`, from feature level 4 on.
+    /// The sources that were added after `since_ms`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) sources: BTreeMap<Source, SourceStart>,
-    /// When a schedule last changed, from feature level 4 on.
+    /// When a schedule last changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) moved_ms: Option<u64>,
     /// A hash of the types and schedules of the triggers.
@@ -97,12 +99,7 @@ impl WorkflowState {
         }
     }
 
-    /// Keeps the common start where it is, and records in `from_ms` that a source may have been added to it.
-    pub(super) fn pin_start(&mut self) {
-        self.from_ms.get_or_insert(self.since_ms);
-    }
-
-    /// Lets each new source begin at `wanted`, or earlier with [`Starts::CommonInUse`].
+    /// Lets each new source begin at `wanted`.
     ///
     /// Returns whether the time in `wanted` is ignored for a new trigger, which shares the position of one that remains.
     pub(super) fn follow_sources(
@@ -110,7 +107,6 @@ impl WorkflowState {
         before: &[Reading],
         after: &[Reading],
         wanted: SourceStart,
-        starts: Starts,
     ) -> bool {
         let has =
             |readings: &[Reading], source: &Source| readings.iter().any(|other| other.source == *source);
@@ -122,15 +118,9 @@ impl WorkflowState {
             match (has(before, source), wanted.from_ms) {
                 (true, None) => {}
                 (true, Some(_)) if keeps_any => ignores_time = true,
-                _ if starts == Starts::Own => {
+                _ => {
                     self.sources.insert(source.clone(), start);
                 }
-                _ if keeps_any && starts == Starts::CommonInUse => {
-                    self.begin_no_later_than(wanted.from_ms);
-                    self.pin_start();
-                }
-                (_, Some(_)) if !keeps_any => self.restart(wanted.since_ms, wanted.from_ms),
-                _ => self.from_ms = Some(wanted.first_ms()),
             }
         }
         ignores_time
@@ -141,17 +131,6 @@ impl WorkflowState {
         let newest_ms = self.sources.values().map(|start| start.since_ms).fold(self.since_ms, u64::max);
         now_ms.max(newest_ms + 1)
     }
-}
-
-/// Where the start of a workflow's new source can be stored.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Starts {
-    /// With the source, from feature level 4 on.
-    Own,
-    /// In the common start, which the other sources don't need because they have checkpoints.
-    CommonUnused,
-    /// In the common start, which must not become later because a partition may still begin there.
-    CommonInUse,
 }
 
 /// The keys that sign an app's URLs. An empty key verifies nothing.

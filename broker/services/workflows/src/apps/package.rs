@@ -1,6 +1,6 @@
 //! One version of an app: its workflows after ARM expressions and parameter files have been resolved, without secrets.
 //!
-//! A package is a JSON blob in a partition, from feature level 3 on.
+//! A package is a JSON blob in a partition.
 
 use std::collections::BTreeMap;
 

@@ -23,7 +23,7 @@ pub(crate) const SETTINGS: &[(&str, &str)] = &[
             r#""keys":{"primary":"p","secondary":"s"}}"#,
         ),
     ),
-    // The fields of feature level 4.
+    // The fields that release 0.4.0 added.
     (
         "workflow-app/shop",
         concat!(

@@ -1,7 +1,7 @@
 //! The sources of records that a workflow's triggers read, and where it begins in each.
 //!
 //! Invariant: while a workflow is enabled and has a trigger on a source, no change of its triggers or connections makes that
-//! source's start later while one of its partitions lacks a checkpoint. From feature level 4 on, the start doesn't change at all.
+//! source's start later.
 //!
 //! Not here: the checkpoints, which take over once a partition's reader has started (`engine::triggers`).
 

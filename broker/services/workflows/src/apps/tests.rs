@@ -6,7 +6,6 @@ use fleetline_access::LoginError;
 use fleetline_access::route::Query;
 use fleetline_expression::{Object, Value};
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
-use fleetline_types::Feature;
 use fleetline_workflow::project::{File, parse_json};
 
 use super::manifest::{Keys, Manifest, WorkflowState};
@@ -29,10 +28,8 @@ pub(crate) async fn deploy(apps: &Apps, app: &str, definitions: &[(&str, &str)])
     edit.save().await.unwrap()
 }
 
-fn upgraded_hub() -> Arc<MemoryHub> {
-    let hub = MemoryHub::new(MemoryOptions::default());
-    hub.raise_level(Feature::Workflows.level());
-    hub
+fn memory_hub() -> Arc<MemoryHub> {
+    MemoryHub::new(MemoryOptions::default())
 }
 
 /// A copy of the apps that has loaded nothing yet, as after a restart.
@@ -113,17 +110,8 @@ fn an_approval_link_allows_only_its_option_for_its_recipient() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_stored_below_the_feature_level() {
-    let hub = MemoryHub::new(MemoryOptions::default());
-    hub.release.lock().level = 2;
-    let apps = start(&hub);
-    let error = Edit::begin(&apps, "plant").await.err().unwrap();
-    assert!(error.text.contains("need feature level 3"), "{}", error.text);
-}
-
-#[tokio::test(start_paused = true)]
 async fn five_versions_are_kept_and_deleted_with_the_app() {
-    let hub = upgraded_hub();
+    let hub = memory_hub();
     let (apps, devices) = (start(&hub), hub.node(1));
     let mut versions = Vec::new();
     for _ in 0..7 {
@@ -139,15 +127,17 @@ async fn five_versions_are_kept_and_deleted_with_the_app() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn triggers_start_over_only_when_their_schedule_changes() {
-    let hub = upgraded_hub();
+async fn a_schedule_starts_over_only_when_it_changes() {
+    let hub = memory_hub();
     let apps = start(&hub);
     let mut starts = Vec::new();
     for (frequency, comment) in [("Hour", "a"), ("Hour", "b"), ("Day", "b")] {
         let trigger = serde_json::json!({ "type": "Recurrence", "description": comment, "recurrence": { "frequency": frequency, "interval": 1 } });
         let definition = format!(r#"{{"triggers":{{"tick":{trigger}}},"actions":{{}}}}"#);
         starts.push(
-            deploy(&apps, "plant", &[("report", &definition)]).await.workflows["report"].state.since_ms,
+            deploy(&apps, "plant", &[("report", &definition)]).await.workflows["report"]
+                .state
+                .schedules_since_ms(),
         );
         hub.advance(1000);
     }
@@ -156,34 +146,30 @@ async fn triggers_start_over_only_when_their_schedule_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_schedule_that_a_parameter_moves_leaves_the_stream_triggers_alone() {
-    for level in [Feature::Workflows.level(), Feature::MovedSchedules.level()] {
-        let hub = MemoryHub::new(MemoryOptions::default());
-        hub.raise_level(level);
-        let apps = start(&hub);
-        let mut states = Vec::new();
-        for hour in [22, 22, 23] {
-            let recurrence = serde_json::json!({ "frequency": "Day", "interval": 1, "schedule": { "hours": "@parameters('hour')" } });
-            let definition = serde_json::json!({
-                "parameters": { "hour": { "type": "Int", "defaultValue": hour } },
-                "triggers": { "tick": { "type": "Recurrence", "recurrence": recurrence } },
-                "actions": {},
-            });
-            let app = deploy(&apps, "plant", &[("flush", &definition.to_string())]).await;
-            states.push(app.workflows["flush"].state.clone());
-            hub.advance(1000);
-        }
-        assert_eq!(states[0], states[1]);
-        assert!(states[2].schedules_since_ms() > states[1].schedules_since_ms());
-        // This is a stored form.
-        let has_moved = serde_json::to_string(&states[2]).unwrap().contains("\"movedMs\":");
-        let has_level = level == Feature::MovedSchedules.level();
-        assert_eq!((has_moved, states[2].since_ms == states[1].since_ms), (has_level, has_level));
+    let hub = memory_hub();
+    let apps = start(&hub);
+    let mut states = Vec::new();
+    for hour in [22, 22, 23] {
+        let recurrence = serde_json::json!({ "frequency": "Day", "interval": 1, "schedule": { "hours": "@parameters('hour')" } });
+        let definition = serde_json::json!({
+            "parameters": { "hour": { "type": "Int", "defaultValue": hour } },
+            "triggers": { "tick": { "type": "Recurrence", "recurrence": recurrence } },
+            "actions": {},
+        });
+        let app = deploy(&apps, "plant", &[("flush", &definition.to_string())]).await;
+        states.push(app.workflows["flush"].state.clone());
+        hub.advance(1000);
     }
+    assert_eq!(states[0], states[1]);
+    assert!(states[2].schedules_since_ms() > states[1].schedules_since_ms());
+    // This is a stored form.
+    let has_moved = serde_json::to_string(&states[2]).unwrap().contains("\"movedMs\":");
+    assert!(has_moved && states[2].since_ms == states[1].since_ms);
 }
 
 #[tokio::test(start_paused = true)]
 async fn access_control_is_kept_until_it_is_replaced() {
-    let apps = start(&upgraded_hub());
+    let apps = start(&memory_hub());
     let put = async |rules: &str| {
         let change = WorkflowChange {
             definition: parse_json(ON_REQUEST).unwrap(),
@@ -200,42 +186,75 @@ async fn access_control_is_kept_until_it_is_replaced() {
         let is_open =
             app.workflows["order"].access.callers_of(Grant::Trigger("manual")).allows([10, 0, 0, 1].into());
         let warnings = checked.warnings.iter().filter(|warning| warning.is_about_access_control()).count();
-        (is_open, warnings, Unenforced::default().issues(&apps.catalog()).len())
+        (is_open, warnings, access_issues(&apps.catalog()).len())
     };
-    // The warnings are about the empty list, the policy, and nodes of earlier releases.
+    // The warnings are about the empty list and the policy.
     let rules = "{triggers: {allowedCallerIpAddresses: [], sasAuthenticationPolicy: {state: 'Disabled'}}}";
-    assert_eq!(put(rules).await, (false, 3, 1));
-    assert_eq!(put("null").await, (false, 3, 1));
+    assert_eq!(put(rules).await, (false, 2, 1));
+    assert_eq!(put("null").await, (false, 2, 1));
     let copy = copy_by_export(&apps, "plant").await;
     assert_eq!(copy.package.workflows["order"].definition["accessControl"], parse_json(rules).unwrap());
     assert_eq!(put("{}").await, (true, 0, 0));
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_hub_file_that_only_adds_access_rules_waits_until_no_rollback_is_possible() {
-    let hub = upgraded_hub();
-    let apps = start(&hub);
-    let version = deploy(&apps, "plant", &[("order", ON_REQUEST)]).await.version;
-    let is_postponed = async |fields: &str| {
-        let text = format!("{{definition: {ON_REQUEST}, {fields}}}");
-        let files = vec![File { path: "order/workflow.json".to_owned(), text }];
-        let mut edit = Edit::begin(&apps, "plant").await.unwrap();
-        let before = edit.describe().await.unwrap();
-        edit.replace(files, Object::new(), Object::new(), None).await.unwrap();
-        edit.postpones_access_rules(&before)
-    };
-    let rules = "accessControl: {triggers: {allowedCallerIpAddresses: []}}";
-    assert!(is_postponed(rules).await);
-    assert!(!is_postponed("kind: 'Stateful'").await);
-    assert!(!is_postponed(&format!("{rules}, kind: 'Stateless'")).await);
-    hub.raise_level(Feature::CompatibilityOptions.level());
-    assert!(!is_postponed(rules).await);
+/// Stores the app `plant` in the form of release 0.3.0.
+async fn deploy_as_release_0_3(hub: &MemoryHub, apps: &Apps, definitions: &[(&str, &str)]) {
+    let mut manifest = deploy(apps, "plant", definitions).await.manifest.clone();
+    manifest.versions.iter_mut().for_each(|version| version.shows_responses = false);
+    let stored = serde_json::to_string(&manifest).unwrap();
+    assert!(!stored.contains("showsResponses") && !stored.contains("mayLackAccessRules"), "{stored}");
+    hub.put("workflow-app/plant", stored);
+    apps.current("plant").await.unwrap();
+}
 
-    let unenforced = Unenforced::default();
-    for (has_rules, issues) in [(true, 1), (false, 0)] {
-        unenforced.note("plant", version, has_rules);
-        assert_eq!(unenforced.issues(&apps.catalog()).len(), issues);
-    }
+#[tokio::test(start_paused = true)]
+async fn a_workflow_of_release_0_3_is_reported_until_it_is_deployed_again() {
+    let hub = memory_hub();
+    let apps = start(&hub);
+    let reported = || format!("{:?}", access_issues(&apps.catalog()));
+    let definitions = [("invoice", ON_REQUEST), ("order", ON_REQUEST), ("refund", ON_REQUEST)];
+    deploy(&apps, "new", &definitions).await;
+    assert_eq!(reported(), "[]");
+    deploy_as_release_0_3(&hub, &apps, &definitions).await;
+    assert!(
+        reported().contains("app plant") && reported().contains("(workflow invoice and 2 more)"),
+        "{}",
+        reported()
+    );
+
+    // A change of one workflow copies the others from the stored package.
+    let change = WorkflowChange {
+        definition: parse_json(ON_REQUEST).unwrap(),
+        parameters: Value::Null,
+        access_control: Value::Null,
+        stateless: None,
+        enabled: None,
+    };
+    let mut edit = Edit::existing(&apps, "plant").await.unwrap();
+    edit.put_workflow("INVOICE", change).await.unwrap();
+    edit.save().await.unwrap();
+    assert!(reported().contains("(workflow order and 1 more)"), "{}", reported());
+    let mut edit = Edit::existing(&apps, "plant").await.unwrap();
+    edit.remove_workflow("order").await.unwrap();
+    let manifest = serde_json::to_string(&edit.save().await.unwrap().manifest).unwrap();
+    // This is a stored form.
+    assert!(manifest.contains(r#""mayLackAccessRules":["refund"]"#), "{manifest}");
+    assert!(reported().contains("(workflow refund)"), "{}", reported());
+
+    deploy(&apps, "plant", &definitions).await;
+    assert_eq!(reported(), "[]");
+    let mut edit = Edit::existing(&apps, "plant").await.unwrap();
+    edit.roll_back(Some(1)).await.unwrap();
+    edit.save().await.unwrap();
+    assert!(reported().contains("(workflow invoice and 2 more)"), "{}", reported());
+}
+
+#[test]
+fn an_app_that_hides_responses_by_its_setting_is_not_from_release_0_3() {
+    let mut manifest: Manifest = serde_json::from_str(samples::SETTINGS[0].1).unwrap();
+    assert_eq!(unenforced::may_lack_access_rules(&manifest), ["order"]);
+    manifest.settings.insert(shown_responses::SETTING.to_owned(), "false".into());
+    assert_eq!(unenforced::may_lack_access_rules(&manifest), [""; 0]);
 }
 
 /// Deploys the exported files of an app as the app `copy`.
@@ -252,28 +271,26 @@ async fn copy_by_export(apps: &Apps, app: &str) -> Arc<App> {
 
 #[tokio::test(start_paused = true)]
 async fn no_change_of_other_triggers_makes_a_stream_trigger_start_over() {
-    for level in [Feature::Workflows.level(), Feature::MovedSchedules.level()] {
-        let hub = MemoryHub::new(MemoryOptions::default());
-        hub.raise_level(level);
-        let apps = start(&hub);
-        let provider = serde_json::json!({ "serviceProviderId": "/serviceProviders/iotHub", "operationId": "telemetry" });
-        let reading = serde_json::json!({ "type": "ServiceProvider", "inputs": { "serviceProviderConfiguration": provider } });
-        let tick = |frequency: &str| serde_json::json!({ "type": "Recurrence", "recurrence": { "frequency": frequency, "interval": 1 } });
-        let mut starts = Vec::new();
-        for other in [serde_json::json!({ "type": "Request" }), tick("Hour"), tick("Day")] {
-            let definition =
-                serde_json::json!({ "triggers": { "reading": reading, "other": other }, "actions": {} });
-            let app = deploy(&apps, "plant", &[("alarm", &definition.to_string())]).await;
-            starts.push(app.workflows["alarm"].state.since_ms);
-            hub.advance(1000);
-        }
-        assert_eq!(starts, [starts[0]; 3]);
+    let hub = memory_hub();
+    let apps = start(&hub);
+    let provider =
+        serde_json::json!({ "serviceProviderId": "/serviceProviders/iotHub", "operationId": "telemetry" });
+    let reading = serde_json::json!({ "type": "ServiceProvider", "inputs": { "serviceProviderConfiguration": provider } });
+    let tick = |frequency: &str| serde_json::json!({ "type": "Recurrence", "recurrence": { "frequency": frequency, "interval": 1 } });
+    let mut starts = Vec::new();
+    for other in [serde_json::json!({ "type": "Request" }), tick("Hour"), tick("Day")] {
+        let definition =
+            serde_json::json!({ "triggers": { "reading": reading, "other": other }, "actions": {} });
+        let app = deploy(&apps, "plant", &[("alarm", &definition.to_string())]).await;
+        starts.push(app.workflows["alarm"].state.since_ms);
+        hub.advance(1000);
     }
+    assert_eq!(starts, [starts[0]; 3]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_app_from_level_3_hides_responses_until_a_setting_shows_them() {
-    let hub = upgraded_hub();
+async fn an_app_of_release_0_3_hides_responses_until_a_setting_shows_them() {
+    let hub = memory_hub();
     let apps = start(&hub);
     // These are stored forms.
     let shows = |app: &App| {
@@ -281,8 +298,7 @@ async fn an_app_from_level_3_hides_responses_until_a_setting_shows_them() {
         let plan = String::from_utf8(app.workflows["order"].compiled.plan.to_bytes()).unwrap();
         [manifest.contains("\"showsResponses\":true"), plan.contains("\"shows_responses\":true")]
     };
-    deploy(&apps, "plant", &[("order", ON_REQUEST)]).await;
-    hub.raise_level(Feature::ShownResponses.level());
+    deploy_as_release_0_3(&hub, &apps, &[("order", ON_REQUEST)]).await;
     assert_eq!(shows(start(&hub).current("plant").await.unwrap().as_ref()), [false; 2]);
     assert_eq!(shows(deploy(&apps, "plant", &[("order", ON_REQUEST)]).await.as_ref()), [false; 2]);
     assert_eq!(shows(copy_by_export(&apps, "plant").await.as_ref()), [false; 2]);
@@ -300,7 +316,7 @@ async fn an_app_from_level_3_hides_responses_until_a_setting_shows_them() {
 
 #[tokio::test(start_paused = true)]
 async fn a_concurrent_change_is_not_overwritten() {
-    let hub = upgraded_hub();
+    let hub = memory_hub();
     let (first, second) = (start(&hub), start(&hub));
     let mut late = Edit::begin(&first, "plant").await.unwrap();
     late.connect("forms", &serde_json::json!({ "kind": "request" })).unwrap();
@@ -312,7 +328,7 @@ async fn a_concurrent_change_is_not_overwritten() {
 /// The engine cancels the runs of a deleted app, so an app that can't be read must never look deleted.
 #[tokio::test(start_paused = true)]
 async fn an_app_with_a_lost_package_is_reported_until_it_is_deployed_again() {
-    let hub = upgraded_hub();
+    let hub = memory_hub();
     hub.put(samples::SETTINGS[0].0, samples::SETTINGS[0].1);
     let apps = start(&hub);
     deploy(&apps, "other", &[("order", ON_REQUEST)]).await;
@@ -324,7 +340,7 @@ async fn an_app_with_a_lost_package_is_reported_until_it_is_deployed_again() {
 
 #[tokio::test(start_paused = true)]
 async fn the_number_of_apps_is_limited() {
-    let apps = start(&upgraded_hub());
+    let apps = start(&memory_hub());
     for number in 0..=32 {
         let saved = Edit::begin(&apps, &number.to_string()).await.unwrap().save().await;
         assert_eq!(saved.is_ok(), number < 32);

@@ -8,38 +8,26 @@ use fleetline_expression::{FixedContext, Template, Value};
 use fleetline_workflow::project::{Project, WorkflowFile};
 use ring::digest;
 
-/// What a workflow's triggers mean for its schedules.
-pub(super) struct Triggers {
-    /// The types and schedules, with the values of their parameters and settings.
-    pub(super) schedules: BTreeSet<[String; 2]>,
-    /// Whether any trigger may read records.
-    pub(super) reads_records: bool,
-}
-
-impl Triggers {
-    pub(super) fn of(project: &Project, file: &WorkflowFile) -> Triggers {
-        let mut context = FixedContext {
-            parameters: file.parameters.clone().into(),
-            settings: project.settings.clone().into(),
-            ..FixedContext::default()
-        };
-        let mut evaluated = |written: &Value| {
-            let value =
-                Template::parse(written).ok().and_then(|template| template.evaluate(&mut context).ok());
-            normalized(value.as_ref().unwrap_or(written))
-        };
-        let mut triggers = Triggers { schedules: BTreeSet::new(), reads_records: false };
-        for (_, trigger) in file.definition["triggers"].entries() {
-            let kind = trigger["type"].to_text().to_ascii_lowercase();
-            // The `recurrence` of other triggers is a polling interval, which has no effect.
-            if matches!(kind.as_str(), "recurrence" | "slidingwindow") {
-                triggers.schedules.insert([kind, evaluated(&trigger["recurrence"])]);
-            } else if kind != "request" {
-                triggers.reads_records = true;
-            }
+/// The types and schedules of a workflow's triggers, with the values of their parameters and settings.
+pub(super) fn schedules_of(project: &Project, file: &WorkflowFile) -> BTreeSet<[String; 2]> {
+    let mut context = FixedContext {
+        parameters: file.parameters.clone().into(),
+        settings: project.settings.clone().into(),
+        ..FixedContext::default()
+    };
+    let mut evaluated = |written: &Value| {
+        let value = Template::parse(written).ok().and_then(|template| template.evaluate(&mut context).ok());
+        normalized(value.as_ref().unwrap_or(written))
+    };
+    let mut schedules = BTreeSet::new();
+    for (_, trigger) in file.definition["triggers"].entries() {
+        let kind = trigger["type"].to_text().to_ascii_lowercase();
+        // The `recurrence` of other triggers is a polling interval, which has no effect.
+        if matches!(kind.as_str(), "recurrence" | "slidingwindow") {
+            schedules.insert([kind, evaluated(&trigger["recurrence"])]);
         }
-        triggers
     }
+    schedules
 }
 
 /// A hash of the types and schedules as they are written. It stands in for an earlier version that can't be read.

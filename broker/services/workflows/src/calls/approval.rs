@@ -1,7 +1,7 @@
 //! Approval by mail: the mail with a link for each option, and the page that a link opens.
 //!
-//! Each recipient gets a separate mail, whose links are signed for that address and for one option. Below feature level 4,
-//! a link is the step's signed callback URL with the option added.
+//! Each recipient gets a separate mail, whose links are signed for that address and for one option. The links that
+//! release 0.3.0 sent are the step's signed callback URL with the option added, and stay valid.
 //!
 //! Mail scanners follow links, so opening a link only shows a button, and the button's POST request makes the choice. The
 //! option precedes the signature, so a link that has been cut off is invalid instead of being an ordinary callback.
@@ -39,21 +39,20 @@ const PAGE_STYLE: &str = ":root{color-scheme:light dark}\
 /// Returns the signed URL for an option and an approver.
 pub(super) type Sign = Box<dyn Fn(&str, &str) -> String + Send + Sync>;
 
-/// The mail for the action's `Message`. Without `sign`, all links have the signature of `callback_url`.
+/// The mail for the action's `Message`.
 pub(super) fn letter(
     message: &Value,
     sender: &str,
     tracking_id: &str,
-    callback_url: &str,
-    sign: Option<Sign>,
+    sign: Sign,
 ) -> Result<Letter, Failure> {
-    let shared = mail_body(message, None, &|_| callback_url.to_owned())?;
-    let Some(sign) = sign else { return Letter::new(message, shared, sender, tracking_id) };
+    // An invalid message fails before any mail is sent.
+    mail_body(message, "", &|_| String::new())?;
     let letter = Letter::new(message, Body::Plain(String::new()), sender, tracking_id)?;
     let (message, sender, tracking_id) = (message.clone(), sender.to_owned(), tracking_id.to_owned());
     let personalize = move |approver: &Address| {
         let approver = approver.to_string();
-        let body = mail_body(&message, Some(&approver), &|option| sign(option, &approver))?;
+        let body = mail_body(&message, &approver, &|option| sign(option, &approver))?;
         mail::build(&message, body, &sender, &format!("{tracking_id}-{approver}"))
     };
     Ok(Letter { personalize: Some(Box::new(personalize)), ..letter })
@@ -62,7 +61,7 @@ pub(super) fn letter(
 /// The links precede the action's `Body`, so that an open comment or element in it can't swallow them.
 pub(super) fn mail_body(
     message: &Value,
-    approver: Option<&str>,
+    approver: &str,
     signed_url: &dyn Fn(&str) -> String,
 ) -> Result<Body, Failure> {
     let options = message["Options"].to_text();
@@ -83,7 +82,7 @@ pub(super) fn mail_body(
     for option in options {
         let choice = form_urlencoded::Serializer::new(String::new())
             .append_pair(OPTION, option)
-            .extend_pairs(approver.map(|approver| (APPROVER, approver)))
+            .append_pair(APPROVER, approver)
             .append_pair(SUBJECT, &subject)
             .finish();
         let url = signed_url(option);

@@ -30,11 +30,11 @@ pub(super) enum Attempt {
 }
 
 impl Attempt {
-    /// `sign` signs the links of an approval.
+    /// `sign` returns the signer for the links of an approval.
     pub(super) fn of<'a>(
         call: &Call,
         connections: &dyn Fn(&str) -> Option<&'a Connection>,
-        sign: Option<approval::Sign>,
+        sign: &dyn Fn() -> approval::Sign,
     ) -> Result<Attempt, Failure> {
         let bound = |name: &str| connections(name).ok_or_else(|| invalid_connection(name, "is not bound"));
         let inputs = &call.inputs;
@@ -74,7 +74,7 @@ fn of_connector(
     name: &str,
     connection: &Connection,
     operation: Operation<'_>,
-    sign: Option<approval::Sign>,
+    sign: &dyn Fn() -> approval::Sign,
 ) -> Result<Attempt, Failure> {
     let inputs = &call.inputs;
     let usage = match call.purpose {
@@ -92,9 +92,9 @@ fn of_connector(
             let letter = Letter::new(fields, body, &server.from, &call.tracking_id)?;
             Ok(Attempt::Mail(Box::new((server.clone(), letter))))
         }
-        (Some(Served::Approval), Connection::Smtp(server), Purpose::Subscribe { callback_url }) => {
+        (Some(Served::Approval), Connection::Smtp(server), Purpose::Subscribe { .. }) => {
             let fields = &inputs["body"]["Message"];
-            let letter = approval::letter(fields, &server.from, &call.tracking_id, callback_url, sign)?;
+            let letter = approval::letter(fields, &server.from, &call.tracking_id, sign())?;
             Ok(Attempt::Mail(Box::new((server.clone(), letter))))
         }
         (Some(Served::Chat), Connection::Chat(webhooks), _) => {

@@ -2,9 +2,7 @@
 //!
 //! Invariants:
 //! 1. A recipient that the server refuses or defers keeps no other recipient from getting the mail.
-//! 2. From feature level 4 on, a failed attempt returns its [`Progress`], and the next attempt continues from there. Below
-//!    that level, a retry would reach the others again. So a deferred recipient defers the whole mail for a few attempts, and
-//!    is then given up.
+//! 2. A failed attempt returns its [`Progress`], and the next attempt continues from there.
 //! 3. A node has at most [`CONNECTIONS_MAX`] connections to a server.
 //!
 //! Not here: when attempts are made (the interpreter), and the protocol (`smtp`).
@@ -35,8 +33,6 @@ const CONNECTIONS_MAX: usize = 3;
 /// Once somebody has the mail, deferred recipients are given up after this many attempts that reach nobody else. So a full
 /// mailbox doesn't hold up the run for days.
 const DEFERRALS_MAX: u32 = 10;
-/// Without a stored [`Progress`], a deferred recipient keeps the mail from the others for this many attempts.
-const HELD_ATTEMPTS_MAX: u32 = 4;
 /// A little more than the longest pause of the default retry policy for mail.
 const OUTAGE_KEPT: Duration = Duration::from_secs(33 * 60);
 
@@ -47,19 +43,8 @@ pub(super) struct Mailing {
     pub(super) letter: Letter,
     /// The [`Progress`] of the earlier attempts, or null.
     pub(super) progress: Value,
-    /// Whether the journal can store the progress.
-    pub(super) can_resume: bool,
     /// Whether the step's policy has retries.
     pub(super) is_retried: bool,
-    /// The number of earlier attempts.
-    pub(super) attempt: u32,
-}
-
-impl Mailing {
-    /// Whether nobody gets the mail if the server defers a recipient.
-    fn waits_for_all(&self) -> bool {
-        !self.can_resume && self.is_retried && self.attempt < HELD_ATTEMPTS_MAX
-    }
 }
 
 /// What the attempts of a step have achieved. It is stored in the run's journal as JSON.
@@ -153,10 +138,6 @@ impl Mailer {
 
         let mut receipt = Receipt::default();
         let connection = self.converse(rule, own_name, &mailing, &recipients, &mut receipt).await;
-        if !mailing.can_resume && !receipt.accepted.is_empty() {
-            // Another attempt would reach these recipients again.
-            progress.deferrals = DEFERRALS_MAX;
-        }
         let result = progress.conclude(receipt, connection);
         self.report(&mailing, &progress, &result);
         match result {
@@ -166,7 +147,7 @@ impl Mailer {
             }
             Err(failure) => {
                 let mut outcome = for_interpreter(Err(failure));
-                if progress != Progress::default() && (mailing.can_resume || !outcome.retryable) {
+                if progress != Progress::default() {
                     outcome.outputs.insert("body", json!(progress));
                 }
                 outcome
@@ -195,7 +176,7 @@ impl Mailer {
                 Some(personalize) => personalize(&group[0])?.formatted(),
                 None => letter.message.formatted(),
             };
-            let part = session.send(sender, group, &content, mailing.waits_for_all()).await?;
+            let part = session.send(sender, group, &content).await?;
             receipt.accepted.extend(part.accepted);
             receipt.rejected.extend(part.rejected);
         }

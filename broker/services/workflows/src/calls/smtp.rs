@@ -68,8 +68,7 @@ impl Session {
         Ok(Session { connection, needs_reset: false })
     }
 
-    /// Sends a mail to those of the recipients that the server accepts. With `is_last_chance`, the caller can't send it
-    /// to the others later, so nothing is sent if the server defers a recipient.
+    /// Sends a mail to those of the recipients that the server accepts.
     ///
     /// # Errors
     /// The connection has failed, or the server takes this mail for nobody. The session can't be used again.
@@ -78,13 +77,9 @@ impl Session {
         sender: Option<&Address>,
         recipients: &[Address],
         content: &[u8],
-        is_last_chance: bool,
     ) -> Result<Receipt, Failure> {
         in_time(async {
             let mut receipt = self.address(sender, recipients, content).await?;
-            if is_last_chance && receipt.rejected.iter().any(|(_, failure)| failure.is_transient) {
-                receipt.accepted.clear();
-            }
             if !receipt.accepted.is_empty()
                 && let Err(failure) = self.transfer(content).await
             {

@@ -98,7 +98,7 @@ fn text_in_a_mail_never_becomes_a_header() {
 fn an_approval_link_precedes_the_body_and_names_its_choice() {
     let message = json!({ "Subject": "<script>", "Options": " <b>&\"now\" ,", "Body": "<!--" }).into();
     let signed = |_: &str| "https://hub/callback?sig=1".to_owned();
-    let Ok(Body::Html(mail)) = approval::mail_body(&message, Some("a+b@example.com"), &signed) else {
+    let Ok(Body::Html(mail)) = approval::mail_body(&message, "a+b@example.com", &signed) else {
         panic!("no HTML")
     };
     assert!(!mail.contains("<b>") && mail.ends_with("</a></p><div><!--</div>"), "{mail}");

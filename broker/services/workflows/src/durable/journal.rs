@@ -1,4 +1,4 @@
-//! The stored events of an orchestration instance, from feature level 3 on, and the signals that it accepts.
+//! The stored events of an orchestration instance, and the signals that it accepts.
 //!
 //! A turn is a version byte, followed by one JSON array `[time, event]` for each event. Users' values keep their exact
 //! JSON text.

@@ -13,7 +13,6 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::RunStatus;
 use fleetline_runtime::retry::Retry;
-use fleetline_types::Feature;
 use fleetline_workflow::connectors::HubTrigger;
 use fleetline_workflow::{Firing, Run};
 use futures::{StreamExt, stream};
@@ -31,10 +30,9 @@ const NOTES_AT_ONCE: usize = 16;
 static LOG: LogLimit = LogLimit::new();
 
 /// Whether a new run gets notes.
-pub(super) fn apply_to(resources: &Resources, deployed: &Deployed, firing: &Firing) -> bool {
+pub(super) fn apply_to(deployed: &Deployed, firing: &Firing) -> bool {
     let trigger = deployed.workflow.compiled.trigger(&firing.trigger);
     trigger.is_some_and(|trigger| kind_of_records(&trigger.kind) == Some(HubTrigger::Alarm))
-        && resources.devices.supports(Feature::AlarmReadings)
 }
 
 /// The progress of one run's notes.

@@ -16,7 +16,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_runs::{RunFilter, RunHead, RunId};
 use fleetline_runtime::leader::leading_term;
 use fleetline_runtime::retry::Retry;
-use fleetline_types::{Feature, PartitionId, partition_of_key};
+use fleetline_types::{PartitionId, partition_of_key};
 use fleetline_workflow::{Plan, StepId};
 use futures::future::join_all;
 use serde::Serialize;
@@ -251,14 +251,7 @@ impl Handle {
         options: Resubmission<'_>,
     ) -> Result<Vec<RunId>, EngineError> {
         self.runs_of(run)?;
-        let links = self.cluster.devices().supports(Feature::RunRepairs);
         let uses_current = options.uses_current && options.from_action.is_some();
-        if uses_current && !links {
-            let needed = Feature::RunRepairs.level();
-            return Err(EngineError::Conflict(format!(
-                "resubmitting from a step with the current version needs feature level {needed}; upgrade all nodes"
-            )));
-        }
         let request = StartRequest {
             workflow: workflow.id.clone(),
             version: app.version,
@@ -266,8 +259,8 @@ impl Handle {
             resubmit: Some(run),
             from_action: options.from_action.map(str::to_owned),
             uses_current,
-            once: options.once && links,
-            links,
+            once: options.once,
+            links: true,
             ..StartRequest::default()
         };
         // The concurrency limit of a stream trigger holds for each partition.
@@ -448,10 +441,8 @@ impl Handle {
     /// The partitions that can hold runs: those of devices and those of MQTT topics.
     pub(super) fn partitions(&self) -> Vec<PartitionId> {
         let devices = self.cluster.devices();
-        if !devices.supports(Feature::Workflows) {
-            return Vec::new();
-        }
-        crate::trigger_state::partitions(&*devices)
+        let topics = (devices.leaders().borrow().len() as u32).saturating_sub(devices.partitions());
+        (0..devices.partitions()).map(PartitionId).chain((0..topics).map(PartitionId::of_topics)).collect()
     }
 
     /// The partition of a workflow's ticks and collected alarms.
@@ -495,10 +486,6 @@ impl Handle {
         start: StartRequest,
         wait: Duration,
     ) -> Result<Started, EngineError> {
-        if !self.cluster.devices().supports(Feature::Workflows) {
-            let reason = format!("runs need feature level {}; upgrade all nodes", Feature::Workflows.level());
-            return Err(EngineError::Unavailable(reason));
-        }
         check_size("the key", start.key.len(), KEY_BYTES_MAX)?;
         check_size("the input", start.input.len(), INPUT_BYTES_MAX)?;
         let answer = self.send(partition, RunId::default(), Operation::Start(start), wait).await?;

@@ -9,7 +9,6 @@ use std::sync::{Arc, LazyLock};
 use fleetline_devices::{DeviceReply, Op};
 use fleetline_expression::Value;
 use fleetline_runs::{CHANGES_MAX, RunHead, RunId, RunStatus, check_change};
-use fleetline_types::Feature;
 use fleetline_workflow::connectors::Connection;
 use fleetline_workflow::{
     self as language, Call, CallId, Host, Outcome, Secrets, Status, StepId, Target, TriggerKind,
@@ -281,9 +280,7 @@ impl Interpreter {
                 Outcome::unknown()
             }
             Prepared::Remote { host, work } => {
-                // Below this level, a call that wasn't made can't be told from an interrupted call.
-                let knows_unsent = || self.resources.devices.supports(Feature::RunRepairs);
-                if is_interrupted && knows_unsent() {
+                if is_interrupted {
                     self.run.record_interruption(call.id, context.now_ms as i64, events);
                 }
                 // The journal doesn't record an unsubscribe call, so a rebuilt run would not make it.
@@ -296,7 +293,7 @@ impl Interpreter {
                     host: Some(host),
                     bytes: call.inputs.size(),
                     at_most_once: call.at_most_once || is_unrecorded,
-                    can_wait: !is_unrecorded && (!call.at_most_once || knows_unsent()),
+                    can_wait: !is_unrecorded,
                     responses: Some(self.responses.clone()),
                     future,
                 });

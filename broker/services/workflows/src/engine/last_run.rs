@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_runs::{RunHead, RunStatus};
-use fleetline_types::Feature;
 use tokio::time::sleep;
 
 use super::commits::Submission;
@@ -26,7 +25,9 @@ pub(super) fn record(partition: &Partition, head: &RunHead) {
     }
     let failed_ms = match head.status() {
         RunStatus::Succeeded => None,
-        RunStatus::Failed | RunStatus::TimedOut if is_kept(&partition.resources, &head.workflow) => {
+        RunStatus::Failed | RunStatus::TimedOut
+            if is_enabled(&partition.resources, &head.workflow) == Some(true) =>
+        {
             Some(head.updated_ms)
         }
         _ => return,
@@ -40,10 +41,6 @@ pub(super) fn record(partition: &Partition, head: &RunHead) {
         let update = TriggerUpdate::FailedAt(failed_ms);
         drop(partition.submit_locked(state, Submission::default(), &head.workflow, update));
     }
-}
-
-fn is_kept(resources: &Resources, workflow: &str) -> bool {
-    resources.devices.supports(Feature::AlarmReadings) && is_enabled(resources, workflow) == Some(true)
 }
 
 /// `None` if the workflow is deleted, or isn't loaded yet.
@@ -63,7 +60,9 @@ pub(super) async fn watch(resources: &Resources, led: impl Fn() -> Vec<Arc<Parti
             let failing = end_failures(resources, led(), |workflow, failed_ms| {
                 successes.get(workflow) > Some(&failed_ms)
             });
-            for workflow in failing.into_iter().filter(|workflow| is_kept(resources, workflow)) {
+            for workflow in
+                failing.into_iter().filter(|workflow| is_enabled(resources, workflow) == Some(true))
+            {
                 resources.failures.workflows.expect_success(workflow, "its last run has failed");
             }
         }

@@ -103,10 +103,9 @@ pub(super) enum Operation {
     Purge(()),
     #[prost(message, tag = "10")]
     Triggers(()),
-    /// It is sent from feature level 5 on.
     #[prost(message, tag = "11")]
     Collect(CollectRequest),
-    /// Sets the run's successor, which is in another partition. It is sent from feature level 5 on.
+    /// Sets the run's successor, which is in another partition.
     #[prost(message, tag = "12")]
     Link(RunId),
 }
@@ -165,13 +164,13 @@ pub(super) struct StartRequest {
     /// The workflow's incarnation on the calling node. An app that is created again reuses its version numbers.
     #[prost(uint32, tag = "10")]
     pub(super) incarnation: u32,
-    /// Continues from `from_action` with the workflow's current version. It is sent from feature level 5 on.
+    /// Continues from `from_action` with the workflow's current version.
     #[prost(bool, tag = "11")]
     pub(super) uses_current: bool,
-    /// Starts nothing if the resubmitted run has a successor. It is sent from feature level 5 on.
+    /// Starts nothing if the resubmitted run has a successor.
     #[prost(bool, tag = "12")]
     pub(super) once: bool,
-    /// Links the resubmitted run to the new run. It is sent from feature level 5 on.
+    /// Always set for a resubmission, because a leader of release 0.5.0 links the two runs only then.
     #[prost(bool, tag = "13")]
     pub(super) links: bool,
 }
@@ -206,16 +205,16 @@ pub(super) struct TriggerReport {
     pub(super) last_error: Option<String>,
     #[prost(uint64, tag = "6")]
     pub(super) started: u64,
-    /// When the first unread record was enqueued. Earlier releases don't send it.
+    /// When the first unread record was enqueued.
     #[prost(uint64, optional, tag = "7")]
     pub(super) oldest_ms: Option<u64>,
-    /// When the last successful run ended. Earlier releases don't send it.
+    /// When the last successful run ended.
     #[prost(uint64, optional, tag = "8")]
     pub(super) succeeded_ms: Option<u64>,
-    /// The requests and events whose key had a run already. Earlier releases don't send it.
+    /// The requests and events whose key had a run already.
     #[prost(uint64, tag = "9")]
     pub(super) repeats: u64,
-    /// The newest first. Earlier releases don't send them.
+    /// The newest first.
     #[prost(message, repeated, tag = "10")]
     pub(super) recent_errors: Vec<TriggerError>,
 }

@@ -39,28 +39,23 @@ pub(super) async fn execute(
     old: RunId,
 ) -> Result<Answer, EngineError> {
     let mut to_link = Vec::new();
-    let mut _key_lock = None;
-    if request.links {
-        request.key = format!("{KEY_PREFIX}{old}");
-        _key_lock = Some(KeyLock::acquire(partition, &request).await);
-        let head = partition.resources.handle.head(old).await?;
-        if request.once && is_parent_resubmitted(partition, &head).await? {
-            return Ok(Answer::default());
-        }
-        let linked = head.successor;
-        let keyed = partition.runs.by_key(&request.workflow, &request.key).await?.map(|head| head.id);
-        match linked.or(keyed) {
-            Some(_) if request.once && linked.is_some() => return Ok(Answer::default()),
-            Some(successor) if request.once => {
-                return link_elsewhere(partition, Link { run: old, successor })
-                    .await
-                    .map(|()| Answer::default());
-            }
-            Some(successor) => to_link.extend(end_of_chain(partition, successor).await?),
-            None => {}
-        }
-        to_link.push(old);
+    request.key = format!("{KEY_PREFIX}{old}");
+    let _key_lock = KeyLock::acquire(partition, &request).await;
+    let head = partition.resources.handle.head(old).await?;
+    if request.once && is_parent_resubmitted(partition, &head).await? {
+        return Ok(Answer::default());
     }
+    let linked = head.successor;
+    let keyed = partition.runs.by_key(&request.workflow, &request.key).await?.map(|head| head.id);
+    match linked.or(keyed) {
+        Some(_) if request.once && linked.is_some() => return Ok(Answer::default()),
+        Some(successor) if request.once => {
+            return link_elsewhere(partition, Link { run: old, successor }).await.map(|()| Answer::default());
+        }
+        Some(successor) => to_link.extend(end_of_chain(partition, successor).await?),
+        None => {}
+    }
+    to_link.push(old);
     let new = successor_of(partition, request, old).await?;
     let Some(successor) = new.runs.first().map(|run| run.head.id) else { return Ok(Answer::default()) };
     let (links, elsewhere): (Vec<Link>, Vec<Link>) = to_link

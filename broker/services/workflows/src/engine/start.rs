@@ -100,8 +100,7 @@ impl NewRuns {
             incarnation: deployed.incarnation(),
             discards_success: plan.is_stateless() && !plan.has_async_response() && !keeps_key,
             keeps_key,
-            is_of_alarms: origin.detail.is_of_alarms
-                || alarm_notes::apply_to(resources, deployed, run.firing()),
+            is_of_alarms: origin.detail.is_of_alarms || alarm_notes::apply_to(deployed, run.firing()),
             concurrency: self.concurrency.map_or(0, |concurrency| concurrency.runs),
             ..origin.detail.clone()
         };

@@ -1,4 +1,4 @@
-//! The engine's stored forms, which `fleetline_runs` treats as bytes. They exist from feature level 3 on.
+//! The engine's stored forms, which `fleetline_runs` treats as bytes.
 //!
 //! ```text
 //! a turn's events   version u8 = 1 | length u32 LE | LZ4 block of StoredTurn     (no bytes for an empty turn)
@@ -64,13 +64,13 @@ pub(super) struct Detail {
     /// The run's size in memory after its last turn. The size of the compressed journal says little about it.
     #[prost(uint64, tag = "11")]
     pub(super) memory_bytes: u64,
-    /// Alarms have started the run, and show its failure. It is set from feature level 5 on.
+    /// Alarms have started the run, and show its failure.
     #[prost(bool, tag = "12")]
     pub(super) is_of_alarms: bool,
     /// The run repeats a run of alarms, so its success removes their notes.
     #[prost(bool, tag = "13")]
     pub(super) removes_notes: bool,
-    /// The open calls that certainly haven't been made. It is set from feature level 5 on.
+    /// The open calls that certainly haven't been made.
     #[prost(uint64, repeated, tag = "14")]
     pub(super) unsent_calls: Vec<u64>,
 }

@@ -9,7 +9,6 @@ use fleetline_devices::BulkItem;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_runs::{CHANGES_MAX, RunHead, RunStatus, Turn};
 use fleetline_runtime::open_calls::{CallGate, OpenCall};
-use fleetline_types::Feature;
 use prost::Message;
 
 use super::compute::isolated;
@@ -113,7 +112,7 @@ impl Run {
         }
         self.open_calls.extend(decision.calls.iter().map(|work| work.id));
         let open = self.admit_calls(&decision, context.gate);
-        let has_changed_unsent = self.update_unsent(context.devices);
+        let has_changed_unsent = self.update_unsent();
         let by_call = std::mem::take(&mut decision.changes).into_iter();
         let (change_calls, changes): (Vec<u64>, Vec<BulkItem>) = by_call
             .flat_map(|(id, ops)| ops.into_iter().map(move |op| (id, BulkItem { op: Some(op) })))
@@ -168,10 +167,9 @@ impl Run {
 
     /// Copies the withheld calls to the head's detail, and returns whether that has changed it. Only the interpreter treats a
     /// call differently if it may have been made before.
-    fn update_unsent(&mut self, devices: &dyn DeviceHub) -> bool {
+    fn update_unsent(&mut self) -> bool {
         let has_changed = !self.withheld_calls.iter().eq(&self.detail.unsent_calls)
-            && !stored::has_own_decider(&self.head.workflow)
-            && (self.withheld_calls.is_empty() || devices.supports(Feature::RunRepairs));
+            && !stored::has_own_decider(&self.head.workflow);
         if has_changed {
             self.detail.unsent_calls = self.withheld_calls.iter().copied().collect();
         }

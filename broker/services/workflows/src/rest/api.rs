@@ -10,7 +10,7 @@ use fleetline_runs::{RunHead, RunId};
 use http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::apps::{App, Apps, Unenforced, Workflow, internal, not_found};
+use crate::apps::{App, Apps, Workflow, internal, not_found};
 use crate::engine::Handle;
 
 /// The journals that a node reads or simulates at a time for this API. Each can have 16 MiB.
@@ -19,7 +19,6 @@ const JOURNALS_MAX: usize = 4;
 pub(crate) struct Api {
     pub(super) cluster: Arc<dyn Cluster>,
     pub(crate) apps: Arc<Apps>,
-    pub(crate) unenforced: Unenforced,
     pub(super) runs: Handle,
     pub(super) functions: Arc<Functions>,
     journals: Arc<Semaphore>,
@@ -32,14 +31,7 @@ impl Api {
         runs: Handle,
         functions: Arc<Functions>,
     ) -> Api {
-        Api {
-            cluster,
-            apps,
-            unenforced: Unenforced::default(),
-            runs,
-            functions,
-            journals: Arc::new(Semaphore::new(JOURNALS_MAX)),
-        }
+        Api { cluster, apps, runs, functions, journals: Arc::new(Semaphore::new(JOURNALS_MAX)) }
     }
 
     pub(super) fn now_ms(&self) -> u64 {

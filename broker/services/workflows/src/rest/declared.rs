@@ -150,12 +150,8 @@ impl Resources for Api {
 
     async fn check(&self, entry: Entry<'_>, plan: &Plan) -> ResourceResult<Value> {
         let (edit, mut problems) = edit_app(self, entry).await?;
-        let is_postponed = edit.postpones_access_rules(entry.before());
-        let value = if is_postponed { entry.before().clone() } else { edit.describe().await? };
+        let value = edit.describe().await?;
         let is_unchanged = value == *entry.before();
-        if is_unchanged {
-            self.unenforced.note(&edit.name, edit.manifest.active, is_postponed);
-        }
         // A node that is starting hasn't loaded its function apps yet.
         let is_settled = is_unchanged && !plan.pruned.contains_key(FUNCTION_APPS.name);
         let has_function = planned_functions(self, plan);

@@ -1,14 +1,12 @@
 //! Starts one run for an event of Event Grid or CloudEvents, however often it is delivered.
 //!
-//! An event has two keys. Its *content key* tells it from all other events. Its *ID key* has only its source and ID, and is
-//! the only key that nodes below feature level 5 know. So below that level, the first event with an ID gets the ID key. Any
-//! other event gets its content key, unless the run with its ID key may be its own.
+//! A new run gets the event's *content key*, which tells it from all other events. The runs that release 0.4.0 started have an
+//! *ID key*, which has only the event's source and ID. An event is a repeat if the run with its ID key may be its own.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use fleetline_expression::Value;
 use fleetline_runs::RunId;
-use fleetline_types::Feature;
 use ring::digest::{SHA256, digest};
 
 use super::api::Api;
@@ -21,17 +19,9 @@ pub(super) async fn start(api: &Api, start: Start<'_>, event: &Value) -> Result<
     let content_key = content_key(event);
     let (by_id, by_content) =
         (Start { key: Some(&id_key), ..start }, Start { key: Some(&content_key), ..start });
-    let is_other = |run| is_of_other_event(api, run, &id_key, &content_key);
     let chosen = match api.runs.earlier_run(by_id).await? {
-        Some(earlier) if is_other(earlier).await? => by_content,
-        Some(_) => by_id,
-        None if api.cluster.devices().supports(Feature::RunRepairs) => by_content,
-        None if api.runs.earlier_run(by_content).await?.is_some() => by_content,
-        // Another event with this ID can take the key first.
-        None => match api.runs.start(by_id).await?.runs.first() {
-            Some(run) if is_other(*run).await? => by_content,
-            _ => return Ok(()),
-        },
+        Some(earlier) if !is_of_other_event(api, earlier, &id_key, &content_key).await? => by_id,
+        _ => by_content,
     };
     api.runs.start(chosen).await.map(drop)
 }

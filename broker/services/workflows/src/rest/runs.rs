@@ -10,7 +10,7 @@ use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::outbound::is_paused;
 use fleetline_runs::{RunHead, RunId, RunStatus};
-use fleetline_types::{Feature, percent};
+use fleetline_types::percent;
 use futures::{StreamExt, stream};
 use http::StatusCode;
 use serde_json::json;
@@ -173,7 +173,7 @@ async fn find(api: &Api, request: &RestRequest) -> Result<RunPage, RestError> {
     scope.ensure_known(api).await?;
     filter.workflow = scope.workflow;
     filter.workflow_prefix = scope.prefix;
-    if request.query.flag("byEndTime")? == Some(true) && api.cluster.devices().supports(Feature::RunRepairs) {
+    if request.query.flag("byEndTime")? == Some(true) {
         filter.ended_since_ms = std::mem::take(&mut filter.since_ms);
     }
     Ok(api.runs.list(filter).await)

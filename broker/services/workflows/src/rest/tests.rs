@@ -12,7 +12,6 @@ use fleetline_functions::{
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::mount::{HttpMount, PeerInfo};
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
-use fleetline_types::Feature;
 use futures::FutureExt;
 use http::Request;
 use hyper::body::Incoming;
@@ -60,6 +59,17 @@ impl RealtimeOut for NoRealtime {
     ) -> Result<ConnectionInfo, RealtimeError> {
         refused()
     }
+
+    fn negotiate_until(
+        &self,
+        _hub: &str,
+        _user: Option<&str>,
+        _claims: &[(String, String)],
+        _ttl: Duration,
+        _close_at_secs: u64,
+    ) -> Result<ConnectionInfo, RealtimeError> {
+        refused()
+    }
 }
 
 /// The API of a node without an engine, and its app. Signed URLs have no origin.
@@ -68,7 +78,6 @@ async fn start() -> (Arc<Api>, Arc<App>) {
 }
 
 async fn start_in(hub: &Arc<MemoryHub>, trigger: Json) -> (Arc<Api>, Arc<App>) {
-    hub.raise_level(Feature::Workflows.level());
     let node: Arc<dyn Cluster> = hub.node(1);
     let apps = Apps::new(node.clone(), Box::new(|_| String::new()));
     let running = apps.clone();
@@ -159,9 +168,8 @@ async fn an_approver_gets_a_page_while_no_engine_answers() {
     assert!(post(&api, &url, "", "").await.contains("application/json"));
 }
 
-/// A node with an engine, below the level of content keys.
+/// A node with an engine.
 struct Receiver {
-    hub: Arc<MemoryHub>,
     api: Arc<Api>,
     url: String,
 }
@@ -176,7 +184,7 @@ impl Receiver {
         let durable = Durable::new(api.cluster.clone(), api.functions.clone());
         let engine = Engine::new(api.cluster.clone(), api.apps.clone(), connectors, durable, 1);
         tokio::spawn(async move { engine.run().await });
-        Receiver { hub, api, url: app.urls.trigger("order", "manual") }
+        Receiver { api, url: app.urls.trigger("order", "manual") }
     }
 
     /// Returns the numbers of all runs and of all repeats.
@@ -192,12 +200,8 @@ impl Receiver {
     }
 
     /// Uses the key that release 0.4.0 gives to an event of [`grid_event`].
-    async fn notify_as_released(&self, body: impl ToString) -> (u64, u64) {
+    async fn notify_with_id_key(&self, body: impl ToString) -> (u64, u64) {
         self.deliver("idempotency-key: \"/faults\"\"1\"\r\n", &body.to_string()).await
-    }
-
-    fn upgrade(&self) {
-        self.hub.raise_level(Feature::RunRepairs.level());
     }
 }
 
@@ -208,59 +212,50 @@ fn grid_event(subject: &str, data: Json) -> Json {
 #[tokio::test]
 async fn an_event_is_a_repeat_only_with_the_same_content() {
     let event = |fields: &str| format!(r#"{{"specversion":"1.0","id":"1","source":"/faults",{fields}}}"#);
-    for is_upgraded in [false, true] {
-        let receiver = Receiver::new(None).await;
-        if is_upgraded {
-            receiver.upgrade();
-        }
-        for (fields, expected) in [
-            (
-                r#""type":"Fault","subject":"a","time":"2026-01-01T00:00:00Z","data":{"x":1,"y":[{"a":"é","b":2}]}"#,
-                (1, 0),
-            ),
-            (
-                r#""data": {"y": [{"b": 2.0, "a": "\u00e9"}], "x": 1}, "subject": "a", "type": "Fault", "traceparent": "t""#,
-                (1, 1),
-            ),
-            (r#""type":"Fault","subject":"b","data":{"x":1,"y":[{"a":"é","b":2}]}"#, (2, 1)),
-            (r#""type":"Fault","subject":"a","data":{"x":"1","y":[{"a":"é","b":2}]}"#, (3, 1)),
-            (r#""type":"Fault","data_base64":"AA==""#, (4, 1)),
-            (r#""type":"Fault","data_base64":"AQ==""#, (5, 1)),
-            (r#""type":"Fault","data_base64":"AQ==","time":"2026-01-02T00:00:00Z""#, (5, 2)),
-            (r#""type":"Repair","data_base64":"AQ==""#, (6, 2)),
-        ] {
-            assert_eq!(receiver.notify(event(fields)).await, expected, "{fields}");
-        }
+    let receiver = Receiver::new(None).await;
+    for (fields, expected) in [
+        (
+            r#""type":"Fault","subject":"a","time":"2026-01-01T00:00:00Z","data":{"x":1,"y":[{"a":"é","b":2}]}"#,
+            (1, 0),
+        ),
+        (
+            r#""data": {"y": [{"b": 2.0, "a": "\u00e9"}], "x": 1}, "subject": "a", "type": "Fault", "traceparent": "t""#,
+            (1, 1),
+        ),
+        (r#""type":"Fault","subject":"b","data":{"x":1,"y":[{"a":"é","b":2}]}"#, (2, 1)),
+        (r#""type":"Fault","subject":"a","data":{"x":"1","y":[{"a":"é","b":2}]}"#, (3, 1)),
+        (r#""type":"Fault","data_base64":"AA==""#, (4, 1)),
+        (r#""type":"Fault","data_base64":"AQ==""#, (5, 1)),
+        (r#""type":"Fault","data_base64":"AQ==","time":"2026-01-02T00:00:00Z""#, (5, 2)),
+        (r#""type":"Repair","data_base64":"AQ==""#, (6, 2)),
+    ] {
+        assert_eq!(receiver.notify(event(fields)).await, expected, "{fields}");
     }
 }
 
 #[tokio::test]
-async fn events_start_one_run_before_during_and_after_an_upgrade() {
+async fn an_event_whose_run_has_an_id_key_is_not_repeated() {
     for split_on in [None, Some("@triggerBody()")] {
         let receiver = Receiver::new(split_on).await;
-        let [old, mixed, new] = [1, 2, 3].map(|code| grid_event("line", json!({ "code": code })));
-        assert_eq!(receiver.notify_as_released(json!([old])).await, (1, 0));
-        assert_eq!(receiver.notify(json!([old, mixed])).await, (2, 1));
-        assert_eq!(receiver.notify_as_released(json!([mixed])).await, (2, 2));
-        receiver.upgrade();
-        assert_eq!(receiver.notify(json!([old, mixed, new, new])).await, (3, 5));
+        let [old, other, new] = [1, 2, 3].map(|code| grid_event("line", json!({ "code": code })));
+        assert_eq!(receiver.notify_with_id_key(json!([old])).await, (1, 0));
+        assert_eq!(receiver.notify(json!([old, other])).await, (2, 1));
+        assert_eq!(receiver.notify(json!([old, other, new, new])).await, (3, 4));
     }
 }
 
 #[tokio::test]
-async fn an_earlier_release_recognizes_the_events_of_a_batch_with_one_id() {
+async fn the_events_of_a_batch_with_one_id_start_one_run_each() {
     let receiver = Receiver::new(Some("@triggerBody()")).await;
     let events = ["a", "b", "c"].map(|subject| grid_event(subject, json!(1)));
     assert_eq!(receiver.notify(json!(events)).await.0, 3);
     assert_eq!(receiver.notify(json!(events)).await.0, 3);
-    assert_eq!(receiver.notify_as_released(json!([events[0]])).await.0, 3);
 }
 
 #[tokio::test]
 async fn an_earlier_run_with_only_a_part_of_its_event_is_not_repeated() {
     let receiver = Receiver::new(Some("@triggerBody()[0].data")).await;
     let event = grid_event("line", json!([{ "id": "1", "topic": "/faults" }]));
-    assert_eq!(receiver.notify_as_released(json!([event])).await, (1, 0));
-    receiver.upgrade();
+    assert_eq!(receiver.notify_with_id_key(json!([event])).await, (1, 0));
     assert_eq!(receiver.notify(json!([event])).await, (1, 1));
 }

@@ -90,9 +90,7 @@ fn mailing(server: &Smtp, to: &str) -> Mailing {
         server: server.clone(),
         letter: Letter::new(&fields, Body::Plain("hot".to_owned()), "hub@example.com", "run-1").unwrap(),
         progress: Value::Null,
-        can_resume: true,
         is_retried: true,
-        attempt: 0,
     }
 }
 
@@ -143,9 +141,6 @@ async fn a_refusal_of_the_hub_is_retried_and_a_refusal_of_the_mail_is_not() {
 async fn a_deferred_recipient_is_retried_alone_and_then_given_up() {
     let ((server, smtp), mailer) = (Server::start(), Mailer::new());
     let attempt = || mailing(&smtp, "a@example.com; full@example.com");
-    let whole = send(&mailer, Mailing { can_resume: false, ..attempt() }).await;
-    assert!(whole.retryable && whole.outputs.is_null() && server.recipients().is_empty());
-
     let mut outcome = send(&mailer, attempt()).await;
     // This is a stored form.
     let stored = json!({ "accepted": ["a@example.com"], "refused": [], "deferrals": 0 });
@@ -163,17 +158,6 @@ fn the_stored_progress_is_pinned() {
     let stored = r#"{"accepted":["a"],"refused":[{"address":"b","reason":"why"}],"deferrals":2}"#;
     let progress: Progress = serde_json::from_str(stored).unwrap();
     assert_eq!(serde_json::to_string(&progress).unwrap(), stored);
-}
-
-#[tokio::test]
-async fn without_stored_progress_a_full_mailbox_delays_the_others_only_briefly() {
-    let ((server, smtp), mailer) = (Server::start(), Mailer::new());
-    for (is_retried, attempt) in [(true, HELD_ATTEMPTS_MAX), (false, 0)] {
-        let both = mailing(&smtp, "a@example.com; full@example.com");
-        let outcome = send(&mailer, Mailing { can_resume: false, is_retried, attempt, ..both }).await;
-        assert_eq!((&outcome.error, refused(&outcome)), (&None, vec!["full@example.com"]));
-    }
-    assert_eq!(server.recipients(), ["a", "a"]);
 }
 
 #[tokio::test]
@@ -200,8 +184,7 @@ async fn each_approver_gets_only_their_own_links() {
     let (server, smtp) = Server::start();
     let fields = json!({ "To": "ada@example.com; gone@example.com; tim@example.com" }).into();
     let sign: approval::Sign = Box::new(|_, approver| format!("https://hub/?sig=SIGNED{}", &approver[..3]));
-    let letter =
-        approval::letter(&fields, "hub@example.com", "run-1", "https://hub/?sig=SHARED", Some(sign)).unwrap();
+    let letter = approval::letter(&fields, "hub@example.com", "run-1", sign).unwrap();
     let outcome = send(&Mailer::new(), Mailing { letter, ..mailing(&smtp, "a@example.com") }).await;
     assert_eq!(
         (refused(&outcome), server.recipients()),
@@ -211,6 +194,6 @@ async fn each_approver_gets_only_their_own_links() {
         // Quoted-printable text has soft line breaks.
         let content = content.replace("=\n", "");
         assert_eq!(content.matches(&format!("SIGNED{recipient}")).count(), 4, "{content}");
-        assert!(content.matches("SIGNED").count() == 4 && !content.contains("SHARED"), "{content}");
+        assert_eq!(content.matches("SIGNED").count(), 4, "{content}");
     }
 }

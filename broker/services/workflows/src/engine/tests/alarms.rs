@@ -6,7 +6,6 @@ use fleetline_hub::alarm_events::{AlarmChange, sample};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_monitor::NewAlarm;
 use fleetline_runs::RunStatus::{Failed, Running, Succeeded};
-use fleetline_types::Feature;
 use fleetline_workflow::Checked;
 use fleetline_workflow::project::File;
 use serde_json::{Value as Json, json};
@@ -21,7 +20,6 @@ fn event(change: AlarmChange, device: &str) -> EventRow {
 #[tokio::test(start_paused = true)]
 async fn only_alarm_triggers_get_alarm_events_and_a_device_forges_none() {
     let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::AlarmEvents.level());
     let told = "@{triggerBody().type} @{triggerBody().deviceId} @{triggerBody().alarmId} @{triggerBody().alarm.rule}";
     let on = |operation: &str, parameters| chain(hub(operation, parameters), []);
     world
@@ -57,7 +55,6 @@ async fn notes_of(world: &World, name: &str) -> Vec<String> {
 
 async fn with_monitor() -> World {
     let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::AlarmReadings.level());
     let (key, secret) = (DeviceKey::device("dev-1"), "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=");
     let put = PutDevice {
         key: key.clone(),
@@ -139,27 +136,8 @@ async fn checked(world: &World, definition: Json) -> Checked {
 }
 
 #[tokio::test(start_paused = true)]
-async fn workflows_with_alarms_are_refused_below_their_feature_level() {
-    let world = World::with(&[]).await;
-    let raise = hub("raiseAlarm", json!({ "deviceId": "d", "name": "leak" }));
-    for definition in [chain(hub("alarm", json!({})), []), chain(request(), [raise])] {
-        let problems = checked(&world, definition).await.problems;
-        assert!(matches!(&problems[..], [only] if only.message.contains("feature level 4")), "{problems:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn collecting_is_refused_below_its_feature_level() {
-    let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::AlarmEvents.level());
-    let problems = checked(&world, chain(hub("alarm", json!({ "collectFor": "PT1M" })), [])).await.problems;
-    assert!(matches!(&problems[..], [only] if only.message.contains("feature level 5")), "{problems:?}");
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_trigger_whose_rule_does_not_exist_gets_a_warning() {
     let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::AlarmEvents.level());
     world.hub.put("alarm-rules", r#"{"silent":{"silentFor":600}}"#);
     for (rule, warnings) in [("silent", 0), ("silnet", 1)] {
         let found = checked(&world, chain(hub("alarm", json!({ "rule": rule })), [])).await;

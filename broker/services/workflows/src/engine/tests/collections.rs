@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use fleetline_hub::alarm_events::{AlarmChange, sample};
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use serde_json::{Value as Json, json};
 
 use super::kit::*;
@@ -16,7 +16,6 @@ fn collecting() -> Json {
 
 async fn world_with(workflows: &[(&str, Json)]) -> World {
     let world = World::new(3, Limits::DEFAULT, &[]).await;
-    world.hub.raise_level(Feature::AlarmReadings.level());
     (0..3).for_each(|number| world.hub.lead(PartitionId(number), Some(u64::from(number) + 1)));
     world.deploy(workflows).await;
     pass(1).await;

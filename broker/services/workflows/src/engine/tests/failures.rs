@@ -3,7 +3,7 @@
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::RunStatus::Succeeded;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use serde_json::json;
 
 use super::kit::*;
@@ -95,7 +95,6 @@ async fn failing_runs_are_reported_until_a_run_succeeds() {
 async fn a_failed_run_is_reported_until_any_partition_has_a_success_or_the_workflow_is_disabled() {
     let divide = json!({"type": "Compose", "inputs": "@div(1, triggerBody().body)"});
     let world = World::new(2, Limits::DEFAULT, &[("w", chain(telemetry(), [divide]))]).await;
-    world.hub.raise_level(Feature::AlarmReadings.level());
     world.hub.lead(PartitionId(1), Some(2));
     let [first, second] = [FIRST, PartitionId(1)].map(|partition| {
         (0..)

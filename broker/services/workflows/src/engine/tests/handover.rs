@@ -4,7 +4,6 @@ use fleetline_runs::RunId;
 use fleetline_runs::RunStatus::Succeeded;
 use fleetline_runtime::leader::leading_term;
 use fleetline_runtime::open_calls::CallGate;
-use fleetline_types::Feature;
 use serde_json::{Value as Json, json};
 
 use super::kit::*;
@@ -15,9 +14,7 @@ fn once(mut call: Json) -> Json {
 }
 
 async fn world_with(actions: impl IntoIterator<Item = Json>) -> World {
-    let world = World::with(&[("w", chain(request(), actions))]).await;
-    world.hub.raise_level(Feature::RunRepairs.level());
-    world
+    World::with(&[("w", chain(request(), actions))]).await
 }
 
 fn first_gate(world: &World) -> CallGate {
@@ -83,18 +80,4 @@ async fn a_call_that_outlasts_the_wait_is_an_attempt_that_uses_no_retry() {
     assert_eq!(world.statuses("w").await, [Succeeded]);
     assert_eq!(attempts(&world, run).await, ["Interrupted"; 2]);
     assert_eq!(world.outside.calls.lock().iter().map(|(_, call)| call.attempt).collect::<Vec<_>>(), [0; 3]);
-}
-
-/// Release 0.4.0 can read neither the unsent calls nor an interruption.
-#[tokio::test(start_paused = true)]
-async fn a_lower_level_withholds_only_calls_that_may_be_repeated() {
-    let world = World::with(&[("w", chain(request(), [once(http(3000)), http(3000)]))]).await;
-    let pause = first_gate(&world).pause();
-    let run = world.start("w").await;
-    assert!(pause.finish_calls().await);
-    assert_eq!(world.call_count(), 1);
-    world.hub.lead(FIRST, Some(2));
-    pass(60).await;
-    assert_eq!((world.statuses("w").await, world.call_count()), (vec![Succeeded], 2));
-    assert_eq!(attempts(&world, run).await, [""; 0]);
 }

@@ -10,7 +10,7 @@ use fleetline_expression::Value;
 use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runs::{PAGE_MAX, RunFilter, RunHead, RunId, RunStatus};
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use fleetline_workflow::{Call, History, Outcome, Target};
 use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
@@ -125,7 +125,6 @@ impl World {
             events_flow: true,
             ..MemoryOptions::default()
         });
-        hub.raise_level(Feature::Workflows.level());
         let apps = Apps::new(hub.node(1), Box::new(|host| format!("https://{host}")));
         let loader = Mutex::new(start_loader(apps.clone()));
         let outside = Arc::new(Outside { hub: hub.clone(), calls: Mutex::default() });

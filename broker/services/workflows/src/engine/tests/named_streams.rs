@@ -5,18 +5,17 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::named_streams::{self, StreamRetention};
 use fleetline_runtime::cursor::{Checkpoint, CursorStore};
 use fleetline_runtime::leader::leader_of;
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 use serde_json::{Value as Json, json};
 
 use super::kit::*;
 use crate::apps::Edit;
 
-async fn connect(world: &World, receive_from: &str) -> bool {
+async fn connect(world: &World, receive_from: &str) {
     let mut edit = Edit::begin(&world.apps, APP).await.unwrap();
-    let is_accepted = edit.connect("bus", &json!({"kind": "stream", "receiveFrom": receive_from})).is_ok();
+    edit.connect("bus", &json!({"kind": "stream", "receiveFrom": receive_from})).unwrap();
     edit.save().await.unwrap();
     pass(1).await;
-    is_accepted
 }
 
 fn receiver(trigger_change: impl FnOnce(Json) -> Json) -> Json {
@@ -47,9 +46,7 @@ async fn groups(world: &World, partition: PartitionId) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn each_record_of_the_queues_stream_starts_one_run_in_order() {
     let world = World::with(&[]).await;
-    assert!(!connect(&world, "*").await);
-    world.hub.raise_level(Feature::WorkflowStreams.level());
-    assert!(connect(&world, "*").await);
+    connect(&world, "*").await;
     world.deploy(&[("w", receiver(|trigger| limited(trigger, 1, 1)))]).await;
     pass(1).await;
     let issues = world.first_engine().health_issues();
@@ -88,8 +85,7 @@ async fn each_record_of_the_queues_stream_starts_one_run_in_order() {
 #[tokio::test(start_paused = true)]
 async fn the_group_of_an_unreadable_app_does_not_keep_other_unused_groups() {
     let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::WorkflowStreams.level());
-    assert!(connect(&world, "*").await);
+    connect(&world, "*").await;
     let partition = create_orders(&world).await;
     order(&world, partition, "1");
     world.hub.put("workflow-app/broken", "{");
@@ -111,9 +107,8 @@ async fn the_group_of_an_unreadable_app_does_not_keep_other_unused_groups() {
 #[tokio::test(start_paused = true)]
 async fn a_workflow_that_moves_to_a_stream_begins_at_its_end_and_passes_a_record_that_its_trigger_fails_on() {
     let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::WorkflowStreams.level());
     let partition = create_orders(&world).await;
-    assert!(connect(&world, "").await);
+    connect(&world, "").await;
     let conditions = json!([{"expression": "@greater(triggerBody()[0]['contentData'], 0)"}]);
     world.deploy(&[("w", receiver(|trigger| with(trigger, "conditions", conditions)))]).await;
     pass(1).await;
@@ -121,7 +116,7 @@ async fn a_workflow_that_moves_to_a_stream_begins_at_its_end_and_passes_a_record
     world.send("dev-1", json!(1));
     order(&world, partition, "1");
     pass(5).await;
-    assert!(connect(&world, "orders").await);
+    connect(&world, "orders").await;
     world.send("dev-1", json!(2));
     ["null", "3"].into_iter().for_each(|body| order(&world, partition, body));
     pass(5).await;
@@ -137,9 +132,8 @@ async fn a_workflow_that_moves_to_a_stream_begins_at_its_end_and_passes_a_record
 #[tokio::test(start_paused = true)]
 async fn a_trigger_keeps_its_unread_records_when_other_triggers_come_and_go() {
     let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::WorkflowStreams.level());
     let partition = create_orders(&world).await;
-    assert!(connect(&world, "*").await);
+    connect(&world, "*").await;
     let alone = receiver(|trigger| limited(trigger, 1, 0));
     world.deploy(&[("w", alone.clone())]).await;
     pass(1).await;
@@ -158,9 +152,8 @@ async fn a_trigger_keeps_its_unread_records_when_other_triggers_come_and_go() {
 #[tokio::test(start_paused = true)]
 async fn a_trigger_that_gets_another_queue_reads_none_of_its_earlier_records() {
     let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::WorkflowStreams.level());
     let partition = create_orders(&world).await;
-    assert!(connect(&world, "*").await);
+    connect(&world, "*").await;
     for (queue, body) in [("other", "1"), ("orders", "2")] {
         let mut definition = receiver(|trigger| trigger);
         definition["triggers"]["t"]["inputs"]["parameters"]["queueName"] = json!(queue);
@@ -175,9 +168,8 @@ async fn a_trigger_that_gets_another_queue_reads_none_of_its_earlier_records() {
 #[tokio::test(start_paused = true)]
 async fn a_record_after_a_deployment_waits_for_the_new_conditions() {
     let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::WorkflowStreams.level());
     let partition = create_orders(&world).await;
-    assert!(connect(&world, "*").await);
+    connect(&world, "*").await;
     let conditions = json!([{"expression": "@greater(triggerBody()[0]['contentData'], 5)"}]);
     world.deploy(&[("w", receiver(|trigger| with(trigger, "conditions", conditions)))]).await;
     pass(1).await;
@@ -192,8 +184,7 @@ async fn a_record_after_a_deployment_waits_for_the_new_conditions() {
 #[tokio::test(start_paused = true)]
 async fn a_waiting_trigger_is_reported_before_and_after_retention_reaches_it() {
     let world = World::with(&[]).await;
-    world.hub.raise_level(Feature::WorkflowStreams.level());
-    assert!(connect(&world, "*").await);
+    connect(&world, "*").await;
     let retention = StreamRetention { time_ms: Some(200_000), ..StreamRetention::default() };
     let stream = named_streams::create(world.hub.node(1).as_ref(), "orders", 1, retention).await.unwrap();
     let partition = stream.partition(0).unwrap();

@@ -5,21 +5,19 @@ use fleetline_expression::Object;
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::named_streams::{self, StreamRetention};
 use fleetline_hub::outbound::PAUSED_SETTING;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use fleetline_workflow::project::{File, Problem};
 use serde_json::{Value as Json, json};
 
 use self::Expected::{Continues, ReadsAgain, StartsOver};
-use self::Step::{
-    Add, AddEarliest, AddFromNow, Delete, Deploy, Enable, Failover, Replay, Restore, RollBack, Upgrade,
-};
+use self::Step::{Add, AddEarliest, AddFromNow, Delete, Deploy, Enable, Failover, Replay, Restore, RollBack};
 use super::kit::*;
 use crate::apps::{Edit, Source};
 
 /// What the observed trigger and the trigger `other` read.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Sources {
-    TelemetryAndTopicsAtLevel3,
+    TelemetryAndTopics,
     TelemetryAndStream,
     StreamAndTelemetry,
 }
@@ -44,7 +42,6 @@ enum Step {
     Replay,
     RollBack,
     Delete,
-    Upgrade,
     /// Restarts all nodes with the pause that a restore leaves.
     Restore,
     Failover,
@@ -72,8 +69,7 @@ const TABLE: &[(&[Step], Expected)] = &[
     (&[Add, Deploy(&["t"]), Add], Continues),
     (&[Add, RollBack], Continues),
     (&[Enable(true)], Continues),
-    (&[Upgrade, AddEarliest], Continues),
-    (&[Add, Upgrade, RollBack, Add], Continues),
+    (&[Add, RollBack, Add], Continues),
     (&[Restore, Add], Continues),
     (&[Add, Failover], Continues),
     (&[Add, Replay], ReadsAgain),
@@ -93,18 +89,12 @@ impl Case {
     /// A hub without workflows. The source of `other` has the record 9.
     async fn new(sources: Sources) -> Case {
         let world = World::with(&[]).await;
-        let has_level = sources != Sources::TelemetryAndTopicsAtLevel3;
-        if has_level {
-            world.hub.raise_level(Feature::WorkflowSources.level());
-        }
         let created =
             named_streams::create(world.hub.node(1).as_ref(), "orders", 1, StreamRetention::default()).await;
         let orders = created.unwrap().partition(0).unwrap();
         let mut edit = Edit::begin(&world.apps, APP).await.unwrap();
         edit.connect("telemetry", &json!({"kind": "stream", "receiveFrom": ""})).unwrap();
-        if has_level {
-            edit.connect("orders", &json!({"kind": "stream", "receiveFrom": "orders"})).unwrap();
-        }
+        edit.connect("orders", &json!({"kind": "stream", "receiveFrom": "orders"})).unwrap();
         edit.save().await.unwrap();
         let case = Case { began_ms: world.hub.now_ms() + 500, world, sources, orders };
         case.send(sources != Sources::StreamAndTelemetry, 9);
@@ -134,7 +124,7 @@ impl Case {
         };
         match (name, self.sources) {
             ("twins", _) => hub("twinChanged", json!({})),
-            ("other", Sources::TelemetryAndTopicsAtLevel3) => hub("mqttMessage", json!({"topic": "a"})),
+            ("other", Sources::TelemetryAndTopics) => hub("mqttMessage", json!({"topic": "a"})),
             ("other", Sources::TelemetryAndStream) => receiver("orders"),
             ("other", Sources::StreamAndTelemetry) => receiver("telemetry"),
             (_, Sources::StreamAndTelemetry) => limited(receiver("orders"), 1, 1),
@@ -170,10 +160,6 @@ impl Case {
                 }
                 edit.save().await.unwrap();
             }
-            Upgrade if self.sources == Sources::TelemetryAndTopicsAtLevel3 => {
-                world.hub.raise_level(Feature::WorkflowSources.level());
-            }
-            Upgrade => {}
             Restore => {
                 world.hub.put(PAUSED_SETTING, "restored");
                 (1..=3).for_each(|node| world.crash(node));
@@ -210,14 +196,12 @@ async fn handled(sources: Sources, reader: Reader, steps: &[Step]) -> Vec<String
 
 #[tokio::test(start_paused = true)]
 async fn only_an_operation_on_a_trigger_itself_changes_its_position() {
-    for sources in
-        [Sources::TelemetryAndTopicsAtLevel3, Sources::TelemetryAndStream, Sources::StreamAndTelemetry]
-    {
+    for sources in [Sources::TelemetryAndTopics, Sources::TelemetryAndStream, Sources::StreamAndTelemetry] {
         for reader in [Reader::NoCheckpoint, Reader::Backlog, Reader::CaughtUp] {
             for (steps, expected) in TABLE {
                 let mut handled = handled(sources, reader, steps).await;
                 let label = format!("{sources:?}, {reader:?}, {steps:?}: {handled:?}");
-                if steps.contains(&AddEarliest) && sources != Sources::TelemetryAndTopicsAtLevel3 {
+                if steps.contains(&AddEarliest) && sources != Sources::TelemetryAndTopics {
                     assert_eq!(handled.pop().as_deref(), Some("9"), "{label}");
                 }
                 assert_eq!(handled.pop().as_deref(), Some("5"), "{label}");
@@ -250,8 +234,8 @@ async fn a_trigger_that_shares_a_position_gets_no_time_of_its_own() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_added_source_begins_with_new_records_at_level_3() {
-    let case = Case::new(Sources::TelemetryAndTopicsAtLevel3).await;
+async fn an_added_source_begins_with_new_records() {
+    let case = Case::new(Sources::TelemetryAndTopics).await;
     case.take(Deploy(&["other"])).await;
     case.send(false, 1);
     pass(1).await;
@@ -263,8 +247,8 @@ async fn an_added_source_begins_with_new_records_at_level_3() {
 
 /// The checkpoints of such a source may be about to be deleted, and then it needs its start.
 #[tokio::test(start_paused = true)]
-async fn the_start_of_a_source_that_was_added_again_stays_at_level_3() {
-    let case = Case::new(Sources::TelemetryAndTopicsAtLevel3).await;
+async fn the_start_of_a_source_that_was_added_again_stays() {
+    let case = Case::new(Sources::TelemetryAndTopics).await;
     let start_ms = || {
         let app = case.world.apps.app(APP).unwrap();
         app.workflows.get("w").unwrap().state.start_of(&Source::of_partition(FIRST)).first_ms()

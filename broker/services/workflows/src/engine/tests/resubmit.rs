@@ -1,7 +1,6 @@
 //! The links between a run and its successor, through repetitions, deletions and failovers.
 
 use fleetline_runs::{RunHead, RunId};
-use fleetline_types::Feature;
 use futures::future::join_all;
 use serde_json::{Value as Json, json};
 
@@ -19,7 +18,6 @@ fn fail() -> Json {
 /// Six failed runs in several partitions, and then a version with this trigger.
 async fn with_failures(trigger: Json) -> (World, Vec<RunHead>) {
     let world = World::new(3, Limits::DEFAULT, &[("w", chain(request(), [fail()]))]).await;
-    world.hub.raise_level(Feature::RunRepairs.level());
     for key in 0..6 {
         world.request("w", json!(0), Some(&key.to_string()), 0).await.unwrap();
     }
@@ -89,17 +87,12 @@ async fn a_successor_whose_link_was_lost_in_a_crash_is_found_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn links_and_corrections_wait_for_their_feature_level() {
+async fn a_run_continues_from_a_step_with_a_corrected_definition() {
     let world = World::with(&[("w", chain(request(), [http(0), fail()]))]).await;
     let old = world.start("w").await;
     pass(1).await;
     world.deploy(&[("w", chain(request(), [http(0), emit("repaired")]))]).await;
     let corrected = Resubmission { from_action: Some("a1"), uses_current: true, once: true };
-    assert!(resubmit(&world, old, corrected).await.unwrap_err().to_string().contains("feature level"));
-    resubmit(&world, old, Resubmission { uses_current: false, ..corrected }).await.unwrap();
-    assert!(world.runs("w").await.iter().all(|head| head.successor.is_none() && head.key.is_empty()));
-
-    world.hub.raise_level(Feature::RunRepairs.level());
     resubmit(&world, old, corrected).await.unwrap();
     pass(1).await;
     assert_eq!((world.call_count(), world.emitted()), (1, vec!["repaired".to_owned()]));
@@ -109,7 +102,6 @@ async fn links_and_corrections_wait_for_their_feature_level() {
 async fn a_child_is_skipped_if_its_parent_was_resubmitted() {
     let workflows = [("w", chain(request(), [fail()])), ("parent", chain(request(), [child("w"), fail()]))];
     let world = World::new(3, Limits::DEFAULT, &workflows).await;
-    world.hub.raise_level(Feature::RunRepairs.level());
     world.request("parent", json!(0), None, 0).await.unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     let (parent, child) = (world.runs("parent").await[0].id, world.runs("w").await[0].id);

@@ -1,7 +1,6 @@
 //! Stream triggers and schedules.
 
 use fleetline_expression::time::parse_ms;
-use fleetline_types::Feature;
 use serde_json::json;
 
 use super::kit::*;
@@ -209,7 +208,6 @@ async fn a_renamed_schedule_repeats_no_tick() {
 #[tokio::test(start_paused = true)]
 async fn a_new_window_trigger_does_not_continue_a_removed_schedule() {
     let world = World::with(&[("w", chain(schedule("Recurrence", 3600), []))]).await;
-    world.hub.raise_level(Feature::MovedSchedules.level());
     pass(100).await;
     let triggers = json!({"windows": schedule("SlidingWindow", 10)});
     world.deploy(&[("w", with(chain(request(), [emit(WINDOW_START)]), "triggers", triggers))]).await;

@@ -19,7 +19,7 @@ use fleetline_runtime::cursor::{Checkpoint, Cursor, CursorStore, Start as FirstR
 use fleetline_runtime::leader::{leading_term, supervise_on};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::retry::Retry;
-use fleetline_types::{Feature, PartitionId, Term, TimestampMs};
+use fleetline_types::{PartitionId, Term, TimestampMs};
 use fleetline_workflow::Trigger;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -100,9 +100,7 @@ pub(super) fn readers(resources: &Resources) -> Vec<(String, PartitionId, String
 fn wanted(resources: &Resources) -> BTreeMap<Task, Term> {
     let devices = &*resources.devices;
     // A deleted app leaves an empty setting, so its groups are still deleted.
-    if !devices.supports(Feature::WorkflowStreams)
-        || resources.cluster.settings_with(APP_SETTING_PREFIX).is_empty()
-    {
+    if resources.cluster.settings_with(APP_SETTING_PREFIX).is_empty() {
         return BTreeMap::new();
     }
     let mut unread: Vec<Subscription> = resources.enabled().iter().flat_map(Subscription::all_of).collect();
