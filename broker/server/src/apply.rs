@@ -1,10 +1,10 @@
 //! `fleetline serve --apply FILE`: applies a hub file before the node reports ready.
 //!
-//! The node serves its peers and clients meanwhile, so a cluster can form while all its nodes apply the same file.
+//! The node serves its peers and clients meanwhile, so a cluster can form while all its nodes apply the same file. Lines that are
+//! written for an earlier release are applied with their old meaning, and health names them until the file is edited.
 //!
 //! Invariants:
-//! 1. Readiness never waits for something that needs other nodes to restart: a higher feature level, or on a restart a
-//!    partition that stays unavailable. The file is then applied later.
+//! 1. On a restart, readiness never waits for a partition that stays unavailable. The file is then applied later.
 //! 2. A restarted node keeps running if the hub rejects the file, because the cluster needs its replicas.
 //! 3. Nothing is pruned. A node that restarts with an older file would delete what a newer file has created.
 
@@ -14,13 +14,13 @@ use std::time::Duration;
 use fleetline_cli::{ApplyError, ApplyOptions, CliError, LoadedFile, Rest};
 use fleetline_config::NodeConfig;
 use fleetline_hubfile::summary;
-use fleetline_node::{LocalApi, Node};
-use fleetline_types::Feature;
+use fleetline_node::{Finding, HealthState, LocalApi, Node};
 use tokio::time::{Instant, sleep};
 
-/// How often the node's own state is checked while it starts, and while it waits for the feature level.
+/// How often the node's own state is checked while it starts.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const LEVEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a file with outdated lines is checked for an edit.
+const EDIT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest and the longest pause between two attempts.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 /// How long transient errors may keep a restarted node from being ready.
@@ -34,6 +34,8 @@ pub struct Startup {
     is_first_start: bool,
     /// The file for the first attempt. Later attempts read it again, because it may have been corrected.
     file: Option<LoadedFile>,
+    /// Whether the hub has found outdated lines when it last read the file.
+    is_outdated: bool,
 }
 
 /// Reads and checks the node's hub file, if it has one. Call it before the node joins or creates a cluster.
@@ -58,6 +60,7 @@ pub async fn prepare(config: &NodeConfig) -> Result<Option<Startup>, CliError> {
         allows_short_keys: config.apply_allow_short_keys,
         is_first_start,
         file: Some(file),
+        is_outdated: false,
     }))
 }
 
@@ -79,42 +82,83 @@ impl Startup {
         while !api.is_working() {
             sleep(START_POLL_INTERVAL).await;
         }
-        if !Feature::HubFile.is_enabled_at(api.feature_level()) {
-            tracing::warn!(
-                "the hub file will be applied when the cluster reaches feature level {needed}",
-                needed = Feature::HubFile.level()
-            );
-            api.release_readiness();
-            self.is_first_start = false;
-            self.file = None;
-            while !Feature::HubFile.is_enabled_at(api.feature_level()) {
-                sleep(LEVEL_POLL_INTERVAL).await;
-            }
-        }
-        retry(self.is_first_start, async || self.attempt(api).await, || api.release_readiness()).await
+        retry(self.is_first_start, async || self.attempt(api).await, || api.release_readiness()).await?;
+        self.follow_edits(api).await;
+        Ok(())
     }
 
     async fn attempt(&mut self, api: &LocalApi) -> Result<(), ApplyError> {
-        let no_policy = || ApplyError::Transient(CliError::Failed("the hub has no policies yet".to_owned()));
-        let owner = api.owner_connection_string().ok_or_else(no_policy)?;
-        let api = api.clone();
-        let mut rest = Rest::in_process(&owner, move || api.connect())?;
+        let mut rest = connect(api)?;
         let mut file = match self.file.take() {
             Some(file) => file,
             None => LoadedFile::read(&self.path).await?,
         };
-        // In a container, the data directory may be the only writable directory.
-        let options = ApplyOptions::new(self.data.clone()).allow_short_keys(self.allows_short_keys);
-        file.apply(&mut rest, &options, |report, warnings| {
+        file.apply(&mut rest, &self.options(), |report, warnings| {
             for warning in warnings {
                 tracing::warn!("hub file: {warning}");
             }
             tracing::info!(file = %self.path.display(), "hub file: {}", summary(report, false));
         })
         .await?;
+        self.report_outdated(api, &file);
         file.wait_for_keys(&self.data.join("client")).await;
         Ok(())
     }
+
+    fn options(&self) -> ApplyOptions {
+        // In a container, the data directory may be the only writable directory.
+        ApplyOptions::new(self.data.clone()).allow_short_keys(self.allows_short_keys)
+    }
+
+    /// Updates the notices whenever the file changes, until it has no outdated line. An edit therefore needs no restart.
+    async fn follow_edits(&mut self, api: &LocalApi) {
+        let mut checked = None;
+        while self.is_outdated {
+            sleep(EDIT_POLL_INTERVAL).await;
+            let content = tokio::fs::read(&self.path).await.ok();
+            if content == checked {
+                continue;
+            }
+            match self.check_again(api).await {
+                Ok(()) => checked = content,
+                Err(ApplyError::Rejected(error)) => {
+                    tracing::warn!("the edited hub file would be rejected: {error}");
+                    checked = content;
+                }
+                Err(ApplyError::Transient(error)) => {
+                    tracing::debug!(%error, "the hub file can't be checked now")
+                }
+            }
+        }
+    }
+
+    async fn check_again(&mut self, api: &LocalApi) -> Result<(), ApplyError> {
+        let mut file = LoadedFile::read(&self.path).await?;
+        file.apply(&mut connect(api)?, &self.options().dry_run(), |_, _| {}).await?;
+        self.report_outdated(api, &file);
+        Ok(())
+    }
+
+    fn report_outdated(&mut self, api: &LocalApi, file: &LoadedFile) {
+        // A file in JSON or in flow style can have several edits in one line.
+        let lines = file.outdated().chunk_by(|a, b| a.file == b.file && a.line == b.line);
+        let notices = lines.map(|edits| {
+            let subject = format!("{}:{}", edits[0].file, edits[0].line);
+            let what = format!("{subject} of the hub file is written for an earlier release");
+            let todo = edits.iter().map(|found| found.edit.as_str()).collect::<Vec<_>>().join("; ");
+            Finding { subject, ..Finding::new("hub-file-outdated", HealthState::Notice, what, todo) }
+        });
+        api.report_hub_file(notices.collect());
+        self.is_outdated = !file.outdated().is_empty();
+    }
+}
+
+/// A client of this node with the owner's policy.
+fn connect(api: &LocalApi) -> Result<Rest, ApplyError> {
+    let no_policy = || ApplyError::Transient(CliError::Failed("the hub has no policies yet".to_owned()));
+    let owner = api.owner_connection_string().ok_or_else(no_policy)?;
+    let api = api.clone();
+    Ok(Rest::in_process(&owner, move || api.connect())?)
 }
 
 /// Repeats `attempt` until it succeeds, and calls `release` when the node may report ready.

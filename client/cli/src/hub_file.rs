@@ -100,22 +100,11 @@ pub struct ApplyArgs {
 }
 
 impl HubFileCommand {
-    /// Runs the command.
+    /// Runs the command, and returns its exit code.
     ///
     /// # Errors
     /// The errors of the file, or the cause of the failure with a hint.
-    pub async fn run(self, context: &ContextArgs) -> Result<(), CliError> {
-        match self.run_for_exit_code(context).await? {
-            DRIFT => Err(CliError::Failed("the hub differs from the file".to_owned())),
-            _ => Ok(()),
-        }
-    }
-
-    /// Like [`HubFileCommand::run`], but returns the exit code, so that a difference is no error.
-    ///
-    /// # Errors
-    /// The errors of the file, or the cause of the failure with a hint.
-    pub async fn run_for_exit_code(self, context: &ContextArgs) -> Result<u8, CliError> {
+    pub async fn run(self, context: &ContextArgs) -> Result<u8, CliError> {
         match self {
             HubFileCommand::Apply(args) => args.run(context).await,
             HubFileCommand::Export(args) => args.run(context).await.map(|()| 0),
@@ -131,6 +120,7 @@ impl ApplyArgs {
             for warning in file.sections.iter().filter_map(|(name, value)| ignored_fields(name, value)) {
                 progress!("warning: {warning}");
             }
+            file.outdated().iter().for_each(|line| progress!("warning: {line}"));
             if self.json {
                 self.print(&Report::default());
             } else {

@@ -14,7 +14,7 @@ use http::{Method, StatusCode};
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::parts::Parts;
+use super::parts::{OutdatedLine, Parts};
 use super::sources::{self, SOURCE, blocking};
 use crate::functions::pack;
 use crate::rest::{Call, Rest, refused};
@@ -61,6 +61,12 @@ impl ApplyOptions {
     pub fn allow_short_keys(self, allows_short_keys: bool) -> ApplyOptions {
         ApplyOptions { allows_short_keys, ..self }
     }
+
+    /// Only compares the file with the hub.
+    #[must_use]
+    pub fn dry_run(self) -> ApplyOptions {
+        ApplyOptions { dry_run: true, ..self }
+    }
 }
 
 /// Why a file was not applied, or not completely.
@@ -90,7 +96,7 @@ pub(super) struct WithWarnings<T> {
     pub(super) warnings: Vec<String>,
 }
 
-/// The numbers that a hub adds to its report. A hub of release 0.3.0 omits them.
+/// The numbers that a hub adds to its report.
 #[derive(Clone, Copy, Default, serde::Deserialize)]
 #[serde(default)]
 pub(super) struct Counts {
@@ -125,6 +131,7 @@ pub struct LoadedFile {
     pub(super) access: Vec<String>,
     /// The warnings of the last response that a person should confirm.
     surprises: Vec<String>,
+    outdated: Vec<OutdatedLine>,
 }
 
 impl LoadedFile {
@@ -148,6 +155,7 @@ impl LoadedFile {
         let (warnings, access, surprises) = Default::default();
         Ok(LoadedFile {
             sections: parts.sections(),
+            outdated: parts.removed_fields(),
             parts,
             counts: Counts::default(),
             warnings,
@@ -162,6 +170,11 @@ impl LoadedFile {
     /// All errors, each with its line.
     pub fn check(&self) -> Result<(), CliError> {
         self.parts.check(&[])
+    }
+
+    /// The lines that are written for an earlier release. Some of them are known only once a hub has answered.
+    pub fn outdated(&self) -> &[OutdatedLine] {
+        &self.outdated
     }
 
     /// Applies the file. `on_report` gets the changes without secrets and the warnings, also if a later change has failed.
@@ -214,7 +227,7 @@ impl LoadedFile {
         if options.dry_run || !changes_access || !preview::is_at_terminal() {
             return Ok(());
         }
-        let plan = self.send(rest, &ApplyOptions { dry_run: true, ..options.clone() }).await;
+        let plan = self.send(rest, &options.clone().dry_run()).await;
         // Applying the file reports its errors.
         if !plan.is_ok_and(|plan| plan.problems.is_empty()) || self.surprises.is_empty() {
             return Ok(());
@@ -229,26 +242,21 @@ impl LoadedFile {
         } else {
             Call::new(Method::POST, &["hub", "apply"])
         };
-        let mut body = json!({ "sections": self.sections, "prune": options.prune, "owner": options.owner });
-        // A hub of an earlier release refuses the fields that it doesn't know.
-        let flags = [
-            ("adopt", options.adopt),
-            ("forget", options.forget),
-            ("allowShortKeys", options.allows_short_keys),
-            ("allowAll", options.allows_all),
-        ];
-        for (name, _) in flags.into_iter().filter(|(_, is_on)| *is_on) {
-            body[name] = Value::Bool(true);
-        }
+        let body = json!({
+            "sections": self.sections,
+            "prune": options.prune,
+            "owner": options.owner,
+            "adopt": options.adopt,
+            "forget": options.forget,
+            "allowShortKeys": options.allows_short_keys,
+            "allowAll": options.allows_all,
+        });
         let WithWarnings::<Outcome> { body: Outcome { report, counts, access, surprises }, warnings } =
             request(rest, call.json(&body)).await?;
         (self.counts, self.access, self.surprises) = (counts, access, surprises);
         self.warnings = warnings.iter().map(|warning| escape::line(warning).into_owned()).collect();
-        if report.needs_upgrade {
-            let text = "hub files need feature level 3, so nothing was changed\nhint: run `fleetline cluster upgrade` to see \
-                        when the level rises";
-            return Err(ApplyError::Transient(CliError::Failed(text.to_owned())));
-        }
+        self.outdated = self.parts.outdated(&report.outdated);
+        self.warnings.extend(self.outdated.iter().map(ToString::to_string));
         Ok(report)
     }
 
@@ -295,10 +303,6 @@ pub(super) async fn request<T: serde::de::DeserializeOwned>(
     }
     let error = refused(&call, status, &reply.headers, &reply.body);
     Err(match status {
-        StatusCode::NOT_FOUND => {
-            CliError::Failed(format!("{error}\nhint: does the node run a release that supports hub files?"))
-                .into()
-        }
         // Another node that applies the same file may just have replaced the key.
         StatusCode::UNAUTHORIZED | StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
             ApplyError::Transient(error)

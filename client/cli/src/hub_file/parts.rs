@@ -2,8 +2,8 @@
 //!
 //! Invariant: an entry is in one file, and so is a hub setting. The order of the files therefore doesn't matter.
 
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 use fleetline_hubfile::{Environment, HubFile, read_text};
 use fleetline_saved::escape;
@@ -28,6 +28,23 @@ impl Part {
     }
 }
 
+/// A line of a hub file that is written for an earlier release.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OutdatedLine {
+    /// The name of the file.
+    pub file: String,
+    /// The line, from 1.
+    pub line: usize,
+    /// The path of the field, and the edit that it needs.
+    pub edit: String,
+}
+
+impl fmt::Display for OutdatedLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{} is written for an earlier release: {}", self.file, self.line, self.edit)
+    }
+}
+
 /// The files of one apply.
 pub(super) struct Parts {
     parts: Vec<Part>,
@@ -36,7 +53,7 @@ pub(super) struct Parts {
     pub(super) skipped: Vec<PathBuf>,
 }
 
-fn unreadable(name: impl std::fmt::Display, cause: impl std::fmt::Display) -> CliError {
+fn unreadable(name: impl fmt::Display, cause: impl fmt::Display) -> CliError {
     CliError::Failed(format!("the hub file {name} can't be read: {cause}"))
 }
 
@@ -143,6 +160,27 @@ impl Parts {
         Err(CliError::Failed(format!("{names} {verb} {count}, so nothing was changed\n{lines}")))
     }
 
+    /// The lines of these edits, in order.
+    pub(super) fn outdated<'a>(&self, edits: impl IntoIterator<Item = &'a FileProblem>) -> Vec<OutdatedLine> {
+        let locate = |edit: &FileProblem| {
+            let part = self.parts.iter().find(|part| part.has(&edit.section, &edit.name))?;
+            let found = part.file.locate_edit(edit)?;
+            Some(OutdatedLine {
+                file: part.name.clone(),
+                line: found.line,
+                edit: escape::line(&found.text).into_owned(),
+            })
+        };
+        let mut lines: Vec<OutdatedLine> = edits.into_iter().filter_map(locate).collect();
+        lines.sort();
+        lines
+    }
+
+    /// The outdated lines that can be found without a hub.
+    pub(super) fn removed_fields(&self) -> Vec<OutdatedLine> {
+        self.outdated(self.parts.iter().flat_map(|part| &part.file.removed))
+    }
+
     /// Removes the values of variables and files from a report.
     pub(super) fn hide_references(&self, report: &mut Report) {
         for part in &self.parts {
@@ -173,6 +211,35 @@ mod tests {
         let problem = FileProblem::new("devices", "b", fleetline_settings::Problem::new("", "refused"));
         let error = parts.check(&[problem]).unwrap_err().to_string();
         assert!(error.ends_with("b.yml:2: devices.b: refused") && !error.contains("a.yaml"), "{error}");
+    }
+
+    #[test]
+    fn outdated_fields_are_accepted_and_named_with_their_lines() {
+        let policies =
+            "policies:\n  app:\n    rights: []\n    actions:\n      - events/read\n      - streams/write";
+        let apps = "function-apps:\n  old:\n    source: app\n    compatibility: classic";
+        let directory = folder(&[("a.yaml", policies), ("b.yaml", apps), ("app/host.json", "{}")]);
+        let parts = Parts::read(&[directory.path().to_owned()]).unwrap();
+        parts.check(&[]).unwrap();
+        let edit =
+            FileProblem::new("policies", "app", fleetline_settings::Problem::new("actions[1]", "remove it"));
+        let lines: Vec<String> = [parts.outdated([&edit]), parts.removed_fields()]
+            .concat()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        assert_eq!(lines.len(), 2);
+        assert!(
+            lines[0]
+                .ends_with("a.yaml:6 is written for an earlier release: policies.app.actions[1]: remove it"),
+            "{lines:?}"
+        );
+        assert!(
+            lines[1].contains(
+                "b.yaml:4 is written for an earlier release: function-apps.old.compatibility: delete"
+            ),
+            "{lines:?}"
+        );
     }
 
     #[test]
