@@ -391,7 +391,7 @@ mod tests {
         assert!(reason(&[1, 3, 4], &[1, 2, 4]).starts_with("the control group has no leader"));
         let partition = reason(&[1, 2, 3], &[1, 3, 4]);
         assert!(
-            partition.starts_with("partition 0") && partition.contains("--with 1.json 2.json"),
+            partition.starts_with("partition 0") && partition.contains("`fleetline cluster recover`"),
             "{partition}"
         );
     }

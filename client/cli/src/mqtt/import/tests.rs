@@ -274,8 +274,10 @@ async fn a_dry_run_and_an_error_write_nothing() {
     let (_folder, args) =
         arguments(&[("passwd", &passwd)], ImportArgs { dry_run: true, ..ImportArgs::default() });
     run(&mut FakeHub::start(vec![fake_response(200, "[]")]).await.rest(), &args).await.unwrap();
-    let (_folder, args) =
-        arguments(&[("passwd", &passwd), ("acl", "user b\ntopic deny c")], ImportArgs::default());
+    let rules =
+        (0..=fleetline_acl::CLIENT_BYTES_MAX / 200).map(|number| format!("topic write {number:0200}"));
+    let oversized = format!("user b\n{}", rules.collect::<Vec<_>>().join("\n"));
+    let (_folder, args) = arguments(&[("passwd", &passwd), ("acl", &oversized)], ImportArgs::default());
     let error =
         run(&mut FakeHub::start(vec![fake_response(200, "[]")]).await.rest(), &args).await.unwrap_err();
     assert!(error.to_string().ends_with("Nothing was imported."), "{error}");
