@@ -4,7 +4,7 @@
 //! <table>/<sha256>-<8 hex digits>/<number of the part, 4 digits>     at most 60 KiB each
 //! ```
 //!
-//! A blob of more than 10,000 chunks, which needs feature level 3, has more digits in all its numbers, so that they sort.
+//! A blob of more than 10,000 chunks has more digits in all its numbers, so that they sort.
 //!
 //! A blob is in the partition of its hash. Its ID has a random suffix, so it belongs to one version of one app, and
 //! deleting it can't affect a concurrent deployment of the same bytes. Reads are verified against the hash. An

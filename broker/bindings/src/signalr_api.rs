@@ -84,16 +84,13 @@ pub trait RealtimeOut: Send + Sync + 'static {
         ttl: Duration,
     ) -> Result<ConnectionInfo, RealtimeError>;
 
-    /// Like [`RealtimeOut::negotiate`], for a connection that the hub closes at a time in seconds since 1970. By default, only
-    /// the token expires.
+    /// Like [`RealtimeOut::negotiate`], for a connection that the hub closes at a time in seconds since 1970.
     fn negotiate_until(
         &self,
         hub: &str,
         user: Option<&str>,
         claims: &[(String, String)],
         ttl: Duration,
-        _close_at_secs: u64,
-    ) -> Result<ConnectionInfo, RealtimeError> {
-        self.negotiate(hub, user, claims, ttl)
-    }
+        close_at_secs: u64,
+    ) -> Result<ConnectionInfo, RealtimeError>;
 }

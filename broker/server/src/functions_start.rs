@@ -83,7 +83,7 @@ pub async fn run(args: &StartArgs, matches: &ArgMatches) -> Result<(), CliError>
     };
     let ready = node.ready();
     let running = async {
-        // The rules for an app depend on the feature level, which a node knows only when it is ready.
+        // An app's event hubs depend on the hub's streams and settings, which a node knows only when it is ready.
         ready.await;
         drop(starting);
         output::print(&format!("{app} runs from {}; press Ctrl-C to stop", args.folder.display()));
@@ -98,7 +98,7 @@ pub async fn run(args: &StartArgs, matches: &ArgMatches) -> Result<(), CliError>
         }
         print_ports(&context);
         tokio::select! {
-            ended = functions.run_local_with(&app, args.folder.clone(), options, Arc::new(print)) => ended,
+            ended = functions.run_local(&app, args.folder.clone(), options, Arc::new(print)) => ended,
             never = simulate(&context), if args.simulate => match never {},
         }
     };

@@ -161,12 +161,14 @@ async function checkFailures({ app, storage, device, deviceId, enqueue, encoded,
   storage.setDown(true);
   await sendJson(device, { rows: [{ RowKey: 'a', N: 1 }] });
   await sendJson(device, { rows: [{ RowKey: 'a', N: 2 }, { RowKey: 'b', N: 3 }] });
-  await sendJson(device, { rows: [{ RowKey: 'c', N: 4 }] });
+  // The body must not choose the partition key `{deviceId}`.
+  await sendJson(device, { deviceId: 'other', rows: [{ RowKey: 'c', N: 4 }] });
   assert.strictEqual(await post('save-rows', { N: 1 }), 503);
   await until('the outage is reported', async () => (await health()).includes(`${app}/Archive`));
   storage.setDown(false);
   const rows = await listed(3, () => storage.table('archive').listEntities());
   assert.deepStrictEqual(rows.map((row) => row.N), [1, 3, 4]);
+  assert.deepStrictEqual(rows.map((row) => row.partitionKey), [deviceId, deviceId, deviceId]);
   const poison = await runner('made', { device: deviceId, source: 'functionPoison', count: 1 });
   assert.strictEqual(poison.length, 1);
   assert.match(JSON.stringify(poison[0].properties), /already has a different row/);

@@ -22,8 +22,8 @@ mod worker_kind;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use fleetline_bindings::blob_store::BlobRef;
@@ -44,11 +44,11 @@ use tracing::Instrument;
 pub(crate) use self::crashes::Crashes;
 use self::generations::Slot;
 use self::limits::Limits;
-use crate::app_rules::{AZURE, SETTING};
+use crate::config::booleans;
 use crate::config::host_json::{HostJson, LogLevels};
 use crate::config::spec::FunctionSpec;
-use crate::config::{booleans, host_overrides};
 use crate::context::Core;
+use crate::deploy::former_rules::Outdated;
 use crate::durable::is_client;
 use crate::error::FunctionsError;
 use crate::options::{DEBUGGED_TIMEOUT, LocalOptions, PATH_PREFIX};
@@ -157,6 +157,8 @@ pub(crate) struct App {
     /// What the deployment has recorded about this version.
     pub(crate) stored: StoredApp,
     pub(crate) functions: Vec<Arc<FunctionSpec>>,
+    /// The bindings that its owner must edit. They are set before the app is hosted.
+    pub(crate) outdated: OnceLock<Vec<Outdated>>,
     /// The functions that may have dead letters, including [`StoredApp::former_readers`].
     pub(crate) dead_letter_owners: BTreeSet<String>,
     /// See [`Manifest::private_groups`].
@@ -253,12 +255,6 @@ impl App {
         }
         let functions: Vec<_> =
             FunctionSpec::all(stored.functions(), settings, disabled).into_iter().map(Arc::new).collect();
-        for setting in settings.keys() {
-            if !stored.has_azure_rules && host_overrides::path_of(setting).is_some() {
-                let text = format!("{setting} has no effect without the app setting {SETTING}={AZURE}");
-                core.say(name, "", LogLevel::Warning, text);
-            }
-        }
         for warning in booleans::warnings(&functions, settings, &stored.host) {
             core.say(name, "", LogLevel::Warning, warning);
         }
@@ -274,6 +270,7 @@ impl App {
             stopped,
             workers: TaskTracker::new(),
             functions,
+            outdated: OnceLock::new(),
             dead_letter_owners,
             private_groups: manifest.private_groups.clone(),
             incarnation: manifest.incarnation,
@@ -310,6 +307,11 @@ impl App {
     /// The app's options, if `fleetline functions start` runs it from a local directory.
     pub(crate) fn local(&self) -> Option<&LocalOptions> {
         self.core.local_options(&self.name).filter(|_| matches!(self.source, Source::Folder(_)))
+    }
+
+    /// The bindings that its owner must edit.
+    pub(crate) fn outdated_bindings(&self) -> &[Outdated] {
+        self.outdated.get().map_or(&[], Vec::as_slice)
     }
 
     /// The app's archive, unless it runs from a local directory.
@@ -545,8 +547,7 @@ impl App {
                 .await
                 .map_err(|error| failed(error.to_string()))?,
         };
-        let StoredApp { is_held, has_azure_rules, .. } = self.stored;
-        let settings = worker_settings(&self.name, is_held, has_azure_rules, self.settings.clone());
+        let settings = worker_settings(&self.name, self.settings.clone());
         let app = AppFolder { root, settings, host_json: self.stored.host.clone() };
         let kind = self.worker_kind().filter(|kind| kind.installation().is_some());
         let kind = kind.ok_or_else(|| failed(self.missing_workers("this node")))?;
@@ -602,15 +603,9 @@ pub(crate) async fn host_json(root: &std::path::Path) -> Result<Json, FunctionsE
 }
 
 /// The settings that a worker gets. Only the hub may set those that identify the app.
-pub(crate) fn worker_settings(
-    app: &str,
-    is_held: bool,
-    has_azure_rules: bool,
-    mut settings: BTreeMap<String, String>,
-) -> BTreeMap<String, String> {
-    settings.remove(fleetline_workers::APP);
-    settings.extend(is_held.then(|| (fleetline_workers::APP.to_owned(), app.to_owned())));
-    settings.extend(has_azure_rules.then(|| (PATH_PREFIX.to_owned(), format!("/apps/{app}"))));
+pub(crate) fn worker_settings(app: &str, mut settings: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    settings.insert(fleetline_workers::APP.to_owned(), app.to_owned());
+    settings.insert(PATH_PREFIX.to_owned(), format!("/apps/{app}"));
     settings
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod deployer;
 mod event_hubs;
 mod first_streams;
 mod former_readers;
+pub(crate) mod former_rules;
 pub(crate) mod group_reservations;
 pub(crate) mod keys;
 mod loading;

@@ -20,4 +20,4 @@ mod supervisor;
 pub(crate) use dead_letter_owners::dead_letter_owners;
 pub(crate) use hosted_apps::HostedApps;
 pub(crate) use local_names::LocalNames;
-pub(crate) use reconciler::{Reconciler, keep_old_timers_inactive};
+pub(crate) use reconciler::Reconciler;

@@ -19,9 +19,7 @@
 #![deny(missing_docs)]
 
 mod app;
-mod app_rules;
 mod bindings;
-mod compat;
 mod config;
 mod context;
 mod deploy;

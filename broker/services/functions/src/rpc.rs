@@ -23,7 +23,7 @@ pub(crate) const DURABLE_CALL: Method<DurableCall, DurableReply> =
 /// Asks for a node's language runtimes (`platforms.rs`).
 pub(crate) const PLATFORMS: Method<(), Vec<Platform>> =
     Method::new(ServiceId::FUNCTIONS, 2, Codec::EMPTY, Codec::json());
-/// Runs a SignalR or Event Grid trigger for a node that has no suitable worker (`triggers/events.rs`). Sent from feature level 5 on.
+/// Runs a SignalR or Event Grid trigger for a node that has no suitable worker (`triggers/events.rs`).
 pub(crate) const FORWARD_EVENT: Method<ForwardedEvent, DurableReply> =
     Method::new(ServiceId::FUNCTIONS, 3, Codec::protobuf(), Codec::protobuf());
 
@@ -125,10 +125,10 @@ pub(crate) struct ForwardedRequest {
     /// The caller's address.
     #[prost(string, tag = "8")]
     pub(crate) address: String,
-    /// The function that a workflow calls by name, without a route or a key. Sent from feature level 3 on.
+    /// The function that a workflow calls by name, without a route or a key.
     #[prost(string, tag = "9")]
     pub(crate) function: String,
-    /// Whether the sender has signed the user in, so that the headers about the user are the hub's. Set from feature level 4 on.
+    /// Whether the sender has signed the user in, so that the headers about the user are the hub's.
     #[prost(bool, tag = "10")]
     pub(crate) has_user: bool,
 }

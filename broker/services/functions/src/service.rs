@@ -83,7 +83,11 @@ impl Service for Functions {
     }
 
     fn health_issues(&self) -> Vec<Finding> {
-        self.core.outages.issues()
+        let mut issues = self.core.outages.issues();
+        for app in self.apps.all() {
+            issues.extend(app.outdated_bindings().iter().map(|binding| binding.issue(&app.name)));
+        }
+        issues
     }
 
     async fn drain(&self) {
@@ -201,24 +205,11 @@ impl Functions {
     /// Runs the app in `folder` under a name, and reloads it when it changes. `print` gets every log line. Settings
     /// come from `local.settings.json`. This runs until it is dropped.
     ///
-    /// [`Functions::run`] has to run beside it.
+    /// [`Functions::run`] has to run beside it. A node runs only one app in this way.
     ///
     /// # Errors
     /// When the folder or the name can't be used.
     pub async fn run_local(
-        self: Arc<Self>,
-        name: &str,
-        folder: PathBuf,
-        print: Printer,
-    ) -> Result<(), FunctionsError> {
-        self.run_local_with(name, folder, LocalOptions::default(), print).await
-    }
-
-    /// Like [`Functions::run_local`], with options. A node runs only one app in this way.
-    ///
-    /// # Errors
-    /// When the folder or the name can't be used.
-    pub async fn run_local_with(
         self: Arc<Self>,
         name: &str,
         folder: PathBuf,
@@ -234,21 +225,13 @@ impl Functions {
     }
 
     /// Stores an archive as a new version of an app, and makes it the active one. The app's worker is
-    /// started once on this node to find out what functions there are.
+    /// started once on this node to find out what functions there are. The settings in `added` are present by then, and other
+    /// settings are kept.
     ///
     /// # Errors
     /// When the archive can't be used, no worker fits or starts, or the cluster doesn't answer. Also when a function can't
-    /// run and the active version has a function that can.
-    pub async fn deploy(self: &Arc<Self>, app: &str, archive: Bytes) -> Result<u64, FunctionsError> {
-        self.deployer.deploy(app, archive, BTreeMap::new()).await
-    }
-
-    /// Like [`Functions::deploy`], with settings that are already present when the worker starts, because an app may
-    /// need them to load. Other settings are kept.
-    ///
-    /// # Errors
-    /// As [`Functions::deploy`], and when the settings are invalid or too large.
-    pub async fn deploy_with(
+    /// run and the active version has a function that can, and when the settings are invalid or too large.
+    pub async fn deploy(
         self: &Arc<Self>,
         app: &str,
         archive: Bytes,

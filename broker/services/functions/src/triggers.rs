@@ -27,7 +27,6 @@ fn caller<'a>(app: &'a App, spec: &'a FunctionSpec) -> Caller<'a> {
         keys: &app.keys,
         spec,
         is_dotnet,
-        has_azure_rules: app.stored.has_azure_rules,
         queue_encoding: app.host.queues.encoding,
         origin: None,
     }

@@ -1,7 +1,5 @@
 //! The parts of function apps that the workflows service uses: calling a function, and the bindings of Durable Functions.
 
-#[doc(hidden)]
-pub use crate::compat::workflow_api::*;
 pub use crate::durable::{
     DURABLE_VALUE_BYTES_MAX, DurableApi, DurableRequest, ManagementUrls, ORCHESTRATOR_STATE_MARK,
 };

@@ -202,7 +202,7 @@ impl Scratch {
 /// Removes the scratch directories of nodes that no longer run. A node fills its directory again when it starts.
 fn remove_abandoned(parent: &Path) {
     for directory in fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        // Directories of earlier releases have no lock, and may be in use.
+        // A directory without a lock may be one that another node has just created.
         if File::open(directory.join(LOCK)).is_ok_and(|lock| lock.try_lock().is_ok())
             && let Err(error) = remove(&directory)
         {

@@ -352,7 +352,7 @@ impl Host {
         let home = self.homes.join(&id);
         let is_trusted = self.identity == Identity::Trusted;
         let mut ports = Vec::new();
-        if !is_trusted && network_filter::is_held(&app.settings) {
+        if !is_trusted && !network_filter::is_open(&app.settings) {
             let closed = self.network.closed(self.gate.address().port(), self.kernel.network);
             let numbers: Vec<String> = closed.ports.iter().map(u16::to_string).collect();
             app.settings.insert(network_filter::VARIABLE.to_owned(), numbers.join(","));

@@ -11,8 +11,7 @@
 //! Every port that the node listens on is internal, except the ports for devices and services ([`Network::open`]).
 //!
 //! Not blocked: protocols other than TCP, connections from an app's native code to well-known ports, and the hub at
-//! other nodes' addresses. An app can request more access with the setting [`SETTING`]. An app without a name
-//! ([`crate::APP`]) was deployed before this filter existed, and keeps its access.
+//! other nodes' addresses. An app can request more access with the setting [`SETTING`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -57,10 +56,9 @@ pub(crate) struct Closed {
     pub(crate) rules: Option<Ports>,
 }
 
-/// Whether an app with these settings is held back.
-pub(crate) fn is_held(settings: &BTreeMap<String, String>) -> bool {
-    let is_open = settings.get(SETTING).is_some_and(|value| value.trim().eq_ignore_ascii_case("all"));
-    settings.contains_key(crate::APP) && !is_open
+/// Whether an app with these settings may reach the whole network.
+pub(crate) fn is_open(settings: &BTreeMap<String, String>) -> bool {
+    settings.get(SETTING).is_some_and(|value| value.trim().eq_ignore_ascii_case("all"))
 }
 
 impl Network {
@@ -144,15 +142,11 @@ mod tests {
     }
 
     #[test]
-    fn who_is_held() {
+    fn only_the_setting_opens_the_network() {
         let settings = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
-        assert!(!is_held(&settings(&[])), "it was deployed before");
-        assert!(
-            is_held(&settings(&[(crate::APP, "a")]))
-                && is_held(&settings(&[(crate::APP, "a"), (SETTING, "")]))
-        );
-        assert!(!is_held(&settings(&[(crate::APP, "a"), (SETTING, "All")])));
+        assert!(!is_open(&settings(&[])) && !is_open(&settings(&[(SETTING, "")])));
+        assert!(is_open(&settings(&[(SETTING, "All")])));
     }
 }

@@ -1,8 +1,8 @@
 //! Chooses the operating system user that a worker runs as.
 //!
 //! An app is untrusted code. It must not read the hub's keys and data, which belong to the node's user, or the files
-//! of another app. A node that runs as root gives each app that was deployed with a name ([`crate::APP`]) its own
-//! user. Other apps run as `nobody`, and so do all apps in a container with few user ids. `file_access` makes their
+//! of another app. A node that runs as root gives each app its own user, by the app's name
+//! ([`crate::APP`]). In a container with few user ids, all apps run as `nobody`. `file_access` makes their
 //! files readable. A node that is not root cannot switch users. In both cases the kernel confines the worker
 //! (`sandbox`). Where it cannot, only a node that runs as root starts apps.
 //!

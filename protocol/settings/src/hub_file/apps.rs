@@ -34,11 +34,6 @@ const FUNCTION_KEYS: Schema = object![
 const FUNCTION_APP: Schema = object![
     Property::new("source", "The app's directory or archive.", Schema::text(checks::non_empty).required()),
     Property::new("settings", "All app settings. If omitted, the app keeps its settings.", SECRETS),
-    Property::new(
-        "compatibility",
-        "The app setting `FLEETLINE_COMPATIBILITY`, which is no secret. If omitted, the app keeps its rules.",
-        one_of!["azure", "classic", "inherited"]
-    ),
     Property::new("keys", "Keys to set. The app keeps its other keys.", FUNCTION_KEYS.concealed()),
     Property::new(
         "disabled",

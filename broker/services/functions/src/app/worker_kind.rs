@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use fleetline_types::Feature;
 use fleetline_workers::{AppFolder, Language, UnsupportedApp, WorkerKind};
 
 use crate::context::Core;
@@ -17,20 +16,7 @@ pub(super) fn choose(core: &Core, app: &AppFolder) -> Result<Arc<dyn WorkerKind>
             Err(unsupported) => unsupported.to_string(),
         }));
     };
-    check_level(kind.name(), core.hub.metadata().release.level)?;
     Ok(Arc::clone(kind))
-}
-
-fn check_level(kind: &str, level: u32) -> Result<(), FunctionsError> {
-    let is_new = matches!(kind, "java" | "custom") || kind.starts_with("dotnet");
-    if is_new && !Feature::MoreWorkerLanguages.is_enabled_at(level) {
-        return Err(FunctionsError::Invalid(format!(
-            "{kind} workers need feature level {needed}, but the cluster is at level {level}: finish \
-             the upgrade of all nodes first",
-            needed = Feature::MoreWorkerLanguages.level()
-        )));
-    }
-    Ok(())
 }
 
 /// Says that a kind of worker is missing on `nodes`, and how to install it.
@@ -57,20 +43,4 @@ pub(super) fn missing(kind: &str, nodes: &str) -> String {
         "{kind} workers are missing on {nodes} ({runtime}run `fleetline functions workers install DIR`; a node that was \
          started with `--workers DIR` then needs no restart{image})"
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_new_kinds_wait_for_level_3() {
-        for kind in ["java", "dotnet-isolated", "dotnet-self-contained", "custom"] {
-            assert!(check_level(kind, 2).unwrap_err().to_string().contains("feature level 3"));
-            check_level(kind, 3).unwrap();
-        }
-        for kind in ["python", "node", "wasm"] {
-            check_level(kind, 1).unwrap();
-        }
-    }
 }

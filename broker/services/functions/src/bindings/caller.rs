@@ -24,8 +24,6 @@ pub(crate) struct Caller<'a> {
     pub(crate) keys: &'a RwLock<Keys>,
     pub(crate) spec: &'a FunctionSpec,
     pub(crate) is_dotnet: bool,
-    /// See `StoredApp::has_azure_rules`.
-    pub(crate) has_azure_rules: bool,
     pub(crate) queue_encoding: Encoding,
     /// Replaces the node's own origin in the URLs that inputs have for the HTTP client.
     pub(crate) origin: Option<&'a str>,

@@ -122,9 +122,9 @@ pub(crate) fn wanted(trigger: &StreamTrigger, origin: &str, record: &StreamRecor
             let is_for_it = match event_hubs(&record.view) {
                 Some(hubs) => {
                     trigger.event_hub.as_ref().is_some_and(|read| is_for(&hubs, read))
-                        && (is_topic || !trigger.is_apart || is_of_app(record, origin))
+                        && (is_topic || is_of_app(record, origin))
                 }
-                None => !trigger.is_fed,
+                None => trigger.event_hub.is_none(),
             };
             (!is_hub_event(&record.view) && is_for_it) || named()
         }

@@ -4,8 +4,8 @@
 //! properties), a route parameter, or a built-in name. Names are case-insensitive. An unknown name fails the
 //! invocation, as in the Azure Functions host, so that an output never silently goes to the wrong place.
 //!
-//! Invariant: in the hub's own bindings, `{deviceId}` is the authenticated sender whenever there is one, so that a device
-//! can't address another device. For external services, the body's property comes first, as in Azure.
+//! Invariant: `{deviceId}` and `{moduleId}` name the authenticated sender whenever it has such an ID, so that a device can't
+//! address another device or overwrite its data. Azure prefers the body's property, which is `{$body.deviceId}` here.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -17,6 +17,8 @@ use serde_json::{Map, Value as Json};
 use crate::ids::{guid_of, number_of};
 use crate::principal_headers;
 
+/// The start of an expression that names a property of the body, even if the metadata or a built-in value has that name.
+pub(crate) const BODY: &str = "$body.";
 /// The format that Azure gives a time without a format.
 const DEFAULT_TIME_FORMAT: &str = "yyyy-MM-ddTHH-mm-ssK";
 /// The starts of the names that describe the authenticated sender of a record. The last two are those of Service Bus triggers.
@@ -120,8 +122,6 @@ pub(crate) struct Scope {
     /// Tells invocations with the same ID apart. IDs recur in other hubs, and when offsets are reused after a restore.
     pub(crate) salt: u64,
     pub(crate) function: String,
-    /// See `StoredApp::has_azure_rules`.
-    pub(crate) has_azure_rules: bool,
 }
 
 impl Scope {
@@ -149,7 +149,7 @@ impl Scope {
         text: &str,
         escape: impl FnMut(&str, String) -> Result<String, ExpressionError>,
     ) -> Result<String, ExpressionError> {
-        self.replace(text, self.has_azure_rules, escape)
+        self.replace(text, true, escape)
     }
 
     fn replace(
@@ -186,13 +186,13 @@ impl Scope {
         Ok(out)
     }
 
-    /// With `prefers_data`, a value of the trigger hides the built-in value of the same name.
+    /// With `prefers_data`, a value of the trigger hides `{DateTime}`, as in Azure.
     fn value(&self, name: &str, drawn: u64, prefers_data: bool) -> Result<String, ExpressionError> {
         let (word, format) = match name.split_once(':') {
             Some((word, format)) => (word.trim(), Some(format.trim())),
             None => (name, None),
         };
-        let preferred = || if prefers_data { self.data(name) } else { None };
+        let preferred = || if prefers_data && format.is_none() { self.data(name) } else { None };
         let built_in = match word.to_ascii_lowercase().as_str() {
             // .NET's format N has no dashes.
             "rand-guid" | "sys.randguid" if matches!(format, Some("N" | "n")) => {
@@ -202,8 +202,8 @@ impl Scope {
             "datetime" => Some(preferred().map_or_else(|| self.now(format), Ok)?),
             "sys.utcnow" => Some(self.now(format)?),
             "sys.methodname" => Some(self.function.clone()),
-            "deviceid" => preferred().or_else(|| self.system("iothub-connection-device-id")),
-            "moduleid" => preferred().or_else(|| self.system("iothub-connection-module-id")),
+            "deviceid" => self.system("iothub-connection-device-id"),
+            "moduleid" => self.system("iothub-connection-module-id"),
             _ => None,
         };
         if let Some(value) = built_in {
@@ -212,8 +212,7 @@ impl Scope {
         // A property's name may contain a colon.
         if let Some(value) = self.data(name) {
             let last = name.rsplit('.').next().unwrap_or(name);
-            let is_time = self.has_azure_rules
-                && TIMES.iter().any(|time| time.eq_ignore_ascii_case(last))
+            let is_time = TIMES.iter().any(|time| time.eq_ignore_ascii_case(last))
                 && path(self.metadata.get(), name).is_some();
             return if is_time { with_format(value, DEFAULT_TIME_FORMAT) } else { Ok(value) };
         }
@@ -225,6 +224,9 @@ impl Scope {
     /// A value of the trigger's metadata, or else of its body. A header about the user comes only from the request's headers,
     /// because a caller can give any name to a parameter of the query or to a property of the body.
     fn data(&self, name: &str) -> Option<String> {
+        if let Some(property) = name.strip_prefix(BODY) {
+            return path(self.body.get(), property).and_then(text);
+        }
         if let Some((head, header)) = name.split_once('.')
             && head.eq_ignore_ascii_case("headers")
             && principal_headers::is_reserved(header)
@@ -243,12 +245,7 @@ impl Scope {
     }
 
     fn now(&self, format: Option<&str>) -> Result<String, ExpressionError> {
-        let iso = format_time(self.now_ms);
-        match format {
-            _ if self.has_azure_rules => with_format(iso, format.unwrap_or(DEFAULT_TIME_FORMAT)),
-            Some(format) => Ok(with_simple_format(&iso, format)),
-            None => Ok(iso),
-        }
+        with_format(format_time(self.now_ms), format.unwrap_or(DEFAULT_TIME_FORMAT))
     }
 
     fn system(&self, name: &str) -> Option<String> {
@@ -288,35 +285,6 @@ fn with_format(value: String, format: &str) -> Result<String, ExpressionError> {
     reformat(&value, format).map_err(|error| ExpressionError::Format(error.to_string()))
 }
 
-/// The formats of the classic rules, where all other letters stand for themselves.
-fn with_simple_format(iso: &str, format: &str) -> String {
-    // 2026-11-24T06:15:38.1230000Z
-    let rows = [
-        ("yyyy", 0..4),
-        ("MM", 5..7),
-        ("dd", 8..10),
-        ("HH", 11..13),
-        ("mm", 14..16),
-        ("ss", 17..19),
-        ("fff", 20..23),
-        ("yy", 2..4),
-    ];
-    let mut out = String::new();
-    let mut rest = format;
-    'next: while let Some(first) = rest.chars().next() {
-        for (name, range) in &rows {
-            if let Some(behind) = rest.strip_prefix(name) {
-                out.push_str(&iso[range.clone()]);
-                rest = behind;
-                continue 'next;
-            }
-        }
-        out.push(first);
-        rest = &rest[first.len_utf8()..];
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -335,7 +303,6 @@ mod tests {
             seed: 7,
             salt: 0,
             function: "fn".into(),
-            has_azure_rules: false,
         }
     }
 
@@ -350,7 +317,7 @@ mod tests {
             ("{site.name}/{ok}/{a.b}", Ok("Köln/true/whole")),
             ("{{literal}} {sys.methodName}", Ok("{literal} fn")),
             ("{datetime:yyyy-MM-dd HH:mm:ss.fff}", Ok("2026-11-24 06:15:38.123")),
-            ("{DateTime}", Ok("2026-11-24T06:15:38.1230000Z")),
+            ("{DateTime}", Ok("2026-11-24T06-15-38Z")),
             ("{missing}", Err(ExpressionError::Unknown("missing".into()))),
             ("{site}", Err(ExpressionError::Unknown("site".into()))),
             ("{moduleId}", Err(ExpressionError::Unknown("moduleId".into()))),
@@ -405,44 +372,51 @@ mod tests {
         }
     }
 
-    fn gateway_scope(has_azure_rules: bool) -> Scope {
+    fn gateway_scope() -> Scope {
         let object = |value: Json| Fields::from(value.as_object().cloned().unwrap());
         Scope {
             metadata: object(json!({
-                "SystemProperties": { "iothub-connection-device-id": "gateway" },
+                "SystemProperties": { "iothub-connection-device-id": "gateway", "iothub-connection-module-id": "relay" },
                 "EnqueuedTimeUtc": "2026-01-02T05:12:05.3720000Z",
             })),
-            body: object(
-                json!({ "deviceId": "s1", "datetime": "noon", "at": "2025-03-04T10:00:00Z", "n": 7 }),
-            ),
-            has_azure_rules,
+            body: object(json!({
+                "deviceId": "s1", "MODULEID": "m1", "deviceId:x": "s2", "datetime": "noon", "DateTime:yyyy": "never",
+                "at": "2025-03-04T10:00:00Z", "n": 7,
+            })),
             ..scope()
         }
     }
 
+    fn external(scope: &Scope, text: &str) -> String {
+        scope.expand_external(text, |_, value| Ok(value)).unwrap()
+    }
+
     #[test]
-    fn the_body_hides_built_in_names_only_for_external_services() {
-        let external = |scope: Scope, text: &str| scope.expand_external(text, |_, value| Ok(value)).unwrap();
-        assert_eq!(external(gateway_scope(true), "{deviceId} {DateTime} {DateTime:yyyy}"), "s1 noon 2026");
-        assert_eq!(
-            external(gateway_scope(true), "{SystemProperties.iothub-connection-device-id}"),
-            "gateway"
-        );
-        assert_eq!(external(Scope { has_azure_rules: true, ..scope() }, "{deviceId}"), "pump-7");
-        assert_eq!(external(gateway_scope(false), "{deviceId}"), "gateway");
-        assert_eq!(gateway_scope(true).expand("{deviceId}").unwrap(), "gateway");
+    fn the_body_never_hides_the_sender() {
+        let text = "{deviceId} {DEVICEID} { deviceid } {deviceId:x} {moduleId} {MODULEID} {$body.deviceId} {$body.moduleId}";
+        let expected = "gateway gateway gateway gateway relay relay s1 m1";
+        assert_eq!(external(&gateway_scope(), text), expected);
+        assert_eq!(gateway_scope().expand(text).unwrap(), expected);
+        let without_sender = Scope { metadata: Fields::default(), ..gateway_scope() };
+        assert_eq!(external(&without_sender, "{deviceId}"), "s1");
+        assert!(scope().expand("{$body.deviceId}").is_err());
+    }
+
+    #[test]
+    fn the_body_hides_the_time_only_for_external_services() {
+        assert_eq!(external(&gateway_scope(), "{DateTime} {DateTime:yyyy}"), "noon 2026");
+        assert_eq!(gateway_scope().expand("{DateTime}").unwrap(), "2026-11-24T06-15-38Z");
     }
 
     #[test]
     fn every_time_takes_a_format() {
-        for (has_azure_rules, text, expected) in [
-            (false, "{EnqueuedTimeUtc:yyyy-MM-dd}", "2026-01-02"),
-            (false, "{EnqueuedTimeUtc}", "2026-01-02T05:12:05.3720000Z"),
-            (true, "{EnqueuedTimeUtc}", "2026-01-02T05-12-05Z"),
-            (true, "{at:yyyy/M/d} {at} {n:yyyy}", "2025/3/4 2025-03-04T10:00:00Z 7"),
-            (true, "{sys.utcNow} {DateTime:d MMM}", "2026-11-24T06-15-38Z 24 Nov"),
+        for (text, expected) in [
+            ("{EnqueuedTimeUtc:yyyy-MM-dd}", "2026-01-02"),
+            ("{EnqueuedTimeUtc}", "2026-01-02T05-12-05Z"),
+            ("{at:yyyy/M/d} {at} {n:yyyy} {$body.at:yyyy}", "2025/3/4 2025-03-04T10:00:00Z 7 2025"),
+            ("{sys.utcNow} {DateTime:d MMM}", "2026-11-24T06-15-38Z 24 Nov"),
         ] {
-            assert_eq!(gateway_scope(has_azure_rules).expand(text).unwrap(), expected);
+            assert_eq!(gateway_scope().expand(text).unwrap(), expected);
         }
     }
 }

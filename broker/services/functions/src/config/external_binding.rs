@@ -69,18 +69,6 @@ fn expand(scope: &Scope, text: &str) -> Result<String, String> {
     scope.expand_external(text, |_, value| Ok(value)).map_err(|error| error.to_string())
 }
 
-/// Gives each `{DateTime}` in a blob's path the format that it has in Azure, for the classic rules.
-fn with_time_format(path: &str) -> String {
-    const EXPRESSION: &str = "{datetime}";
-    let mut changed = path.to_owned();
-    for (at, _) in path.to_ascii_lowercase().rmatch_indices(EXPRESSION) {
-        if !path[..at].ends_with('{') {
-            changed.replace_range(at..at + EXPRESSION.len(), "{datetime:yyyy-MM-ddTHH-mm-ssZ}");
-        }
-    }
-    changed
-}
-
 impl ExternalBinding {
     /// Resolves the connection, and checks all names that don't depend on an invocation.
     pub(crate) fn read(
@@ -162,7 +150,6 @@ impl ExternalBinding {
 
     pub(crate) fn blob_path(&self, scope: &Scope) -> Result<BlobPath, String> {
         let path = required(&self.binding, BLOB_PATH)?;
-        let path = &if scope.has_azure_rules { path.to_owned() } else { with_time_format(path) };
         let blob = match path.split_once('/').filter(|(container, _)| !container.ends_with(':')) {
             Some((container, name)) => BlobPath::new(&expand(scope, container)?, &expand(scope, name)?),
             // The whole path is a URL, or an expression such as `{data.url}`.
@@ -239,12 +226,6 @@ pub(crate) fn flag(binding: &Binding, key: &str) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn times_in_blob_paths() {
-        let path = with_time_format("{DateTime}/{{DateTime}}/{datetime:yyyy}");
-        assert_eq!(Scope::default().expand(&path).unwrap(), "1970-01-01T00-00-00Z/{DateTime}/1970");
-    }
 
     #[test]
     fn the_size_limit_of_blobs_can_be_raised() {

@@ -39,7 +39,7 @@ pub struct ScheduleError {
 pub struct Schedule {
     kind: Kind,
     zone: TimeZone,
-    /// Earlier releases refuse it, because of a Windows name of the zone or a step that exceeds its field.
+    /// It has a Windows name of the zone, or a step that exceeds its field. See `deploy/former_rules.rs`.
     pub(crate) has_later_syntax: bool,
 }
 

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_bindings::placement::event_hub;
 use fleetline_values::parse_bool;
 use fleetline_worker::{Binding, FunctionMetadata, RetryPolicy, RetryStrategy};
 use serde_json::Value as Json;
@@ -67,12 +66,8 @@ pub(crate) struct StreamTrigger {
     pub(crate) own: bool,
     /// The name that the binding gives the hub.
     pub(crate) hub_name: String,
-    /// The event hub of functions that it reads, see [`event_hub`].
+    /// The step of its app or the event hub of topics that it reads instead of the telemetry, in lower case.
     pub(crate) event_hub: Option<String>,
-    /// The trigger gets only what functions write to that event hub, and no telemetry.
-    pub(crate) is_fed: bool,
-    /// Only records from functions of the same app count, because other apps may use the same event hub name.
-    pub(crate) is_apart: bool,
     /// The named stream that it reads instead of the device stream, in lower case.
     pub(crate) named_stream: Option<String>,
 }
@@ -330,8 +325,6 @@ fn stream(binding: &Binding, kind: StreamKind) -> StreamTrigger {
         own: flag(binding, "own").unwrap_or(false),
         hub_name: named("eventHubName").unwrap_or_default(),
         event_hub: None,
-        is_fed: false,
-        is_apart: false,
         named_stream: None,
     }
 }
@@ -345,33 +338,6 @@ fn service_bus(function: &str, binding: &Binding, settings: &Settings) -> Result
     let trigger = stream(binding, StreamKind::ServiceBus);
     let many = trigger.many || flag(binding, "isBatched").unwrap_or(false);
     Ok(StreamTrigger { many, hub_name: name.clone(), named_stream: Some(name), ..trigger })
-}
-
-/// Decides whether a stream trigger reads only the outputs of its app's functions. In a validated app
-/// (`deploy/event_hubs.rs`), that holds for every event hub other than the hub's stream. In an older app, it holds if a
-/// function that reads another event hub writes to this one.
-pub(crate) fn connect(
-    trigger: StreamTrigger,
-    app: &[Arc<FunctionSpec>],
-    own: &str,
-    is_validated: bool,
-) -> StreamTrigger {
-    let read = event_hub(&trigger.hub_name, own);
-    if is_validated {
-        return StreamTrigger { is_fed: read.is_some(), is_apart: true, event_hub: read, ..trigger };
-    }
-    let writes = |spec: &FunctionSpec| {
-        let outputs = spec.outputs().filter(|binding| binding.is("eventHub"));
-        outputs
-            .filter_map(|binding| event_hub(binding.text("eventHubName")?, own))
-            .any(|name| Some(name) == read)
-    };
-    let is_fed = read.is_some()
-        && app.iter().any(|spec| match spec.active() {
-            Some(Trigger::Stream(other)) => event_hub(&other.hub_name, own) != read && writes(spec),
-            _ => false,
-        });
-    StreamTrigger { event_hub: read, is_fed, ..trigger }
 }
 
 fn http(function: &str, binding: &Binding) -> Result<HttpTrigger, String> {

@@ -5,13 +5,12 @@
 //! Invariant: a function that keeps its `consumerGroup` keeps its position in the stream. Only a new pair of function
 //! and group name is checked, and it never starts from the checkpoints of another app or of a client.
 //!
-//! From feature level 4 on, a new function with a dash in its name never gets the generated plain name. Other names that two
+//! A new function with a dash in its name never gets the generated plain name. Other names that two
 //! apps can want are reserved (`group_reservations`), so that only one of two simultaneous deployments gets them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_runtime::retry::retry;
-use fleetline_types::Feature;
 
 use super::group_reservations::reserve;
 use super::version_groups::{groups, groups_of, has_started_in};
@@ -50,18 +49,14 @@ pub(super) async fn private_groups(
     let mut others = manifest::all(core.cluster.as_ref());
     others.remove(app);
     let wanted = groups(app, stored, settings);
-    let checks_generated = core.devices.supports(Feature::FunctionRules);
-    let reserves = core.devices.supports(Feature::GroupReservations);
     let may_be_taken = |names: &GroupNames| {
-        names.is_named
-            || (checks_generated && (is_ambiguous(app, names) || can_collide(core, app, &names.plain)))
+        names.is_named || is_ambiguous(app, names) || can_collide(core, app, &names.plain)
     };
     // A later app can generate the names of an app with a dash.
-    let reserves_all = reserves && app.contains('-');
+    let reserves_all = app.contains('-');
     let to_check: Vec<&GroupNames> =
         wanted.iter().filter(|names| reserves_all || may_be_taken(names)).collect();
-    if to_check.is_empty() || !Feature::PrivateFunctionGroups.is_enabled_at(core.hub.metadata().release.level)
-    {
+    if to_check.is_empty() {
         return Ok(before.private_groups);
     }
     let mut earlier = Vec::new();
@@ -97,10 +92,10 @@ pub(super) async fn private_groups(
             let is_taken = is_shared
                 || (!has_predecessor
                     && (has_checkpoints(core, stored, &names.plain).await?
-                        || (reserves && was_read_by(store, &others, &names.plain).await?)));
+                        || was_read_by(store, &others, &names.plain).await?));
             is_free = !is_taken;
         }
-        if !is_free || (reserves && !reserve(core, store, app, base, &names.plain).await?) {
+        if !is_free || !reserve(core, store, app, base, &names.plain).await? {
             private.insert(names.private.clone());
         }
     }

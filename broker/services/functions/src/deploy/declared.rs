@@ -17,10 +17,10 @@ use fleetline_settings::hub_file::messaging::STREAMS;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::deployer::{Deployer, check_settings};
+use super::deployer::{Deployer, check_settings, listed_settings};
 use super::event_hubs::EventHubs;
+use super::former_rules;
 use super::loading::{Candidate, Change, Loaded, load};
-use crate::app_rules::{self, AZURE, SETTING};
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::error::FunctionsError;
 use crate::ids::sha256_hex;
@@ -36,8 +36,9 @@ use crate::storage::unpacked;
 struct Wanted {
     source: Source,
     settings: Option<BTreeMap<String, String>>,
-    /// The app setting [`SETTING`]. It has its own field, because an export without secrets has no settings.
-    compatibility: Option<String>,
+    /// The app settings that chose the former rules, which the migration of hub files has taken out of the entry.
+    #[serde(default, rename = "$formerRules")]
+    former_rules: BTreeMap<String, String>,
     disabled: Option<BTreeSet<String>>,
     #[serde(default)]
     keys: Keys,
@@ -61,7 +62,22 @@ impl Wanted {
         if hash.len() != 64 || !hash.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
             return Err(ResourceError::invalid("source", "sha256 must be 64 lower-case hexadecimal digits"));
         }
+        if let Some(settings) = &wanted.settings {
+            former_rules::refuse_removed(settings)
+                .map_err(|error| ResourceError::invalid("settings", error))?;
+        }
         Ok(wanted)
+    }
+
+    fn deployment(&self) -> Change {
+        Change::HubFile { names_former_rules: !self.former_rules.is_empty() }
+    }
+
+    /// Edits the manifest for a new version.
+    fn edit_for_deployment(&self, manifest: &mut Manifest) {
+        self.edit(manifest);
+        let chosen = self.former_rules.iter().filter(|(name, _)| former_rules::is_removed(name));
+        manifest.settings.extend(chosen.map(|(name, value)| (name.clone(), value.clone())));
     }
 
     fn upload(&self) -> Option<BlobRef> {
@@ -74,9 +90,8 @@ impl Wanted {
 
     fn edit(&self, manifest: &mut Manifest) {
         if let Some(settings) = &self.settings {
-            manifest.settings = app_rules::replace(&manifest.settings, settings);
+            manifest.settings = former_rules::replace_settings(&manifest.settings, settings);
         }
-        manifest.settings.extend(self.compatibility.clone().map(|value| (SETTING.to_owned(), value)));
         if let Some(disabled) = &self.disabled {
             manifest.disabled.clone_from(disabled);
         }
@@ -107,15 +122,8 @@ fn failed(error: FunctionsError) -> ResourceError {
 }
 
 fn describe(manifest: &Manifest, sha256: &str) -> Value {
-    let mut settings = manifest.settings.clone();
-    let compatibility = settings.remove(SETTING).filter(|value| value != AZURE);
     let Manifest { keys, disabled, .. } = manifest;
-    let mut entry =
-        json!({ "source": { "sha256": sha256 }, "settings": settings, "keys": keys, "disabled": disabled });
-    if let Some(value) = compatibility {
-        entry["compatibility"] = value.into();
-    }
-    entry
+    json!({ "source": { "sha256": sha256 }, "settings": listed_settings(manifest), "keys": keys, "disabled": disabled })
 }
 
 fn has_function(stored: &StoredApp, name: &str) -> bool {
@@ -128,8 +136,7 @@ fn http_functions(stored: &StoredApp, manifest: &Manifest) -> Vec<String> {
 }
 
 impl Deployer {
-    /// An app with the functions of its active version. The manifest has the listed settings, and forgets disabled
-    /// functions that no longer exist.
+    /// An app with the functions of its active version. The manifest forgets disabled functions that no longer exist.
     async fn find(&self, app: &str) -> ResourceResult<Option<(Manifest, Option<StoredApp>)>> {
         let mut manifest = match self.store.manifest(app) {
             Err(FunctionsError::NotFound(_)) => return Ok(None),
@@ -138,7 +145,6 @@ impl Deployer {
         let Some(version) = manifest.active() else { return Ok(None) };
         let stored = self.store.stored(app, version).await.map_err(failed)?;
         manifest.disabled.retain(|name| stored.as_ref().is_none_or(|stored| has_function(stored, name)));
-        manifest.settings = app_rules::listed(manifest.settings, stored.as_ref());
         Ok(Some((manifest, stored)))
     }
 
@@ -168,7 +174,10 @@ impl Deployer {
         if !is_deployed {
             let upload = wanted.upload().ok_or_else(conflict)?;
             let archive = ArchiveFile::download(&*core.devices, app, &upload, &core.options.scratch).await?;
-            self.deploy_edited(app, archive, Change::Deployment, &|manifest| wanted.edit(manifest)).await?;
+            self.deploy_edited(app, archive, wanted.deployment(), &|manifest| {
+                wanted.edit_for_deployment(manifest)
+            })
+            .await?;
             if !manifest::all(&*core.cluster)
                 .values()
                 .flat_map(Manifest::blobs)
@@ -178,7 +187,7 @@ impl Deployer {
             }
             return Ok(());
         }
-        if wanted.settings.is_some() || wanted.compatibility.is_some() {
+        if let Some(settings) = &wanted.settings {
             // A function that the file disables needn't be able to run with the new settings.
             if let Some(disabled) = wanted.disabled.as_ref().filter(|disabled| !disabled.is_empty()) {
                 let disable = |before: Option<Manifest>| {
@@ -188,9 +197,7 @@ impl Deployer {
                 };
                 self.store.change(app, disable, &[]).await?;
             }
-            let mut edited = self.store.manifest(app)?;
-            wanted.edit(&mut edited);
-            self.set_settings(app, edited.settings).await?;
+            self.set_settings(app, settings.clone()).await?;
         }
         let change = |before: Option<Manifest>| {
             let mut manifest = before.ok_or_else(conflict)?;
@@ -243,11 +250,15 @@ impl Resources for Deployer {
             .map(|version| version.archive.clone())
             .filter(|blob| blob.sha256 == wanted.source.sha256);
         let after = describe(&manifest, &wanted.source.sha256);
-        let is_changed = |field: &str| after[field] != entry.before()[field];
-        if deployed.is_none() || is_changed("settings") || is_changed("compatibility") {
+        if deployed.is_none() || after["settings"] != entry.before()["settings"] {
             let active = stored.take();
             let previous = active.as_ref().map(|active| (active, &before.settings));
-            let change = if deployed.is_some() { Change::Settings } else { Change::Deployment };
+            let change = if deployed.is_some() {
+                Change::Settings
+            } else {
+                wanted.edit_for_deployment(&mut manifest);
+                wanted.deployment()
+            };
             if let Some(archive) = deployed.or_else(|| wanted.upload()) {
                 let loading = self.load(entry.name, &archive, &manifest, change, previous, plan);
                 let loaded = loading.await.map_err(failed)?;

@@ -7,18 +7,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_bindings::blob_store::BlobRef;
-use fleetline_types::Feature;
 use fleetline_worker::LogLevel;
 use futures::StreamExt;
 
 use super::consumer_groups::private_groups;
 use super::event_hubs::EventHubs;
 use super::first_streams::note_first_streams;
-use super::loading::{Candidate, Change, load, load_deployment};
+use super::loading::{Candidate, Change, load};
 use super::removal::Remover;
 use super::retention::Retention;
-use super::{former_readers, group_reservations, keys, setting_changes, warnings};
-use crate::app_rules::{self, AZURE, SETTING};
+use super::{former_readers, former_rules, group_reservations, keys, setting_changes, warnings};
 use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::hosting::HostedApps;
@@ -74,6 +72,7 @@ impl Deployer {
         added: BTreeMap<String, String>,
         is_forced: bool,
     ) -> Result<Deployed, FunctionsError> {
+        former_rules::refuse_removed(&added)?;
         let change = if is_forced { Change::ForcedDeployment } else { Change::Deployment };
         self.deploy_edited(app, archive, change, &|manifest| manifest.settings.extend(added.clone())).await
     }
@@ -109,7 +108,7 @@ impl Deployer {
         if !apps.contains_key(app) && apps.len() >= options.apps_max {
             return Err(FunctionsError::TooLarge(format!("the limit of {} apps is reached", apps.len())));
         }
-        let limits = Limits::new(options).at(self.core.devices.feature_level());
+        let limits = Limits::new(options);
         let folder = unpacked::unpack(&self.core, archive, limits).await?;
         let found = apps.get(app).cloned().unwrap_or_default();
         let mut edited = found.clone();
@@ -123,15 +122,13 @@ impl Deployer {
         let previous = before.as_ref().map(|before| (before, &found.settings));
         let candidate = Candidate { app, folder, settings, disabled, change, previous };
         let hubs = EventHubs::current(&self.core);
-        let (mut loaded, gets_azure_rules) = load_deployment(&self.core, candidate, hubs).await?;
-        let new_rules = gets_azure_rules.then(|| (SETTING.to_owned(), AZURE.to_owned()));
-        edited.settings.extend(new_rules.clone());
+        let mut loaded = load(&self.core, candidate, hubs).await?;
+        former_rules::drop_unused_settings(&loaded.stored, &mut edited.settings);
         let settings = &edited.settings;
         if found.versions.is_empty() {
             self.remover.forget_predecessor(app).await?;
         }
-        let had_azure_rules = before.as_ref().is_some_and(|before| before.has_azure_rules);
-        if (loaded.stored.has_azure_rules || had_azure_rules) && found.active().is_some() {
+        if found.active().is_some() {
             loaded.stored.setting_changes =
                 setting_changes::of_deployment(&self.store, app, &found, settings).await?;
         }
@@ -160,8 +157,7 @@ impl Deployer {
             }
             let mut manifest = before.unwrap_or_default();
             let version = manifest.last_version + 1;
-            let is_after_rollback = manifest.active < manifest.last_version;
-            let replaced = (is_after_rollback && loaded.stored.has_azure_rules).then_some(manifest.active);
+            let replaced = (manifest.active < manifest.last_version).then_some(manifest.active);
             retention.apply(&mut manifest)?;
             manifest.versions.push(Version {
                 version,
@@ -174,7 +170,7 @@ impl Deployer {
             (manifest.active, manifest.last_version) = (version, version);
             keys::complete(&self.core, &mut manifest.keys, &names, loaded.is_durable);
             edit(&mut manifest);
-            manifest.settings.extend(new_rules.clone());
+            former_rules::drop_unused_settings(&loaded.stored, &mut manifest.settings);
             check_settings(&manifest.settings)?;
             Ok(manifest)
         };
@@ -199,7 +195,7 @@ impl Deployer {
     ) -> Result<Manifest, FunctionsError> {
         let with_groups = move |base: u64, before: Option<Manifest>| async move {
             let mut after = change(before.clone())?;
-            if before.is_none() && base > 0 && self.core.devices.supports(Feature::FunctionRules) {
+            if before.is_none() && base > 0 {
                 after.incarnation = Some(base);
             }
             let before = (base, before.unwrap_or_default());
@@ -221,15 +217,9 @@ impl Deployer {
         self.again(app, Some(number), None).await
     }
 
-    /// An app's settings, with the rules of its active version.
-    pub(crate) async fn settings(&self, app: &str) -> Result<BTreeMap<String, String>, FunctionsError> {
-        let manifest = self.store.visible(app)?;
-        // The settings must stay readable while the partition with the version is unavailable.
-        let active = match manifest.active().filter(|_| self.core.local_options(app).is_none()) {
-            Some(active) => self.store.read(app, active).await.ok(),
-            None => None,
-        };
-        Ok(app_rules::listed(manifest.settings, active.as_ref()))
+    /// An app's settings.
+    pub(crate) fn settings(&self, app: &str) -> Result<BTreeMap<String, String>, FunctionsError> {
+        Ok(listed_settings(&self.store.visible(app)?))
     }
 
     /// Replaces an app's settings. They become the environment of its worker, and `%NAME%` in bindings. Returns the warnings.
@@ -239,17 +229,12 @@ impl Deployer {
         settings: BTreeMap<String, String>,
     ) -> Result<Vec<String>, FunctionsError> {
         check_settings(&settings)?;
-        let current = self.settings(app).await?;
-        let after = app_rules::replace(&current, &settings);
-        let mut warnings = Vec::new();
-        if after != settings {
-            warnings.push(format!("the setting {SETTING} stays; for Azure's rules, set it to {AZURE}"));
-        }
+        former_rules::refuse_removed(&settings)?;
         // Without a change, the workers would restart needlessly.
-        if after != current {
-            warnings.extend(self.again(app, None, Some(settings)).await?);
+        if settings == self.settings(app)? {
+            return Ok(Vec::new());
         }
-        Ok(warnings)
+        self.again(app, None, Some(settings)).await
     }
 
     /// Discovers a version's functions again, and activates it with these settings. An argument that is `None` keeps
@@ -282,8 +267,8 @@ impl Deployer {
         let version = found.version(wanted).ok_or_else(missing)?.clone();
         let devices = self.core.devices.as_ref();
         let folder = unpacked::fetch(&self.core, app, &version.archive).await?;
-        let (change, used) = match settings {
-            Some(settings) => (Change::Settings, app_rules::replace(&found.settings, settings)),
+        let (change, mut used) = match settings {
+            Some(settings) => (Change::Settings, former_rules::replace_settings(&found.settings, settings)),
             None => {
                 (Change::Rollback, setting_changes::for_rollback(&self.store, app, &found, wanted).await?)
             }
@@ -296,6 +281,7 @@ impl Deployer {
             Candidate { app, folder, settings: &used, disabled: &found.disabled, change, previous };
         let hubs = EventHubs::current(&self.core);
         let mut loaded = load(&self.core, candidate, hubs).await?;
+        former_rules::drop_unused_settings(&loaded.stored, &mut used);
         note_first_streams(&self.core, &self.store, app, &mut loaded.stored, &used).await?;
         loaded.stored.former_readers =
             former_readers::after_change(&self.core, &self.store, app, &found, &loaded.stored, &used).await?;
@@ -320,7 +306,8 @@ impl Deployer {
         };
         self.activate(app, &loaded.stored, &change, std::slice::from_ref(&metadata)).await?;
         if number.is_some() {
-            for name in setting_changes::between(&found.settings, &used).into_keys() {
+            let restored = setting_changes::between(&found.settings, &used).into_keys();
+            for name in restored.filter(|name| !former_rules::is_removed(name)) {
                 let text = format!("the rollback to version {wanted} has restored the setting {name}");
                 self.core.say(app, "", LogLevel::Information, text);
             }
@@ -351,6 +338,13 @@ impl Deployer {
         };
         self.store.change(app, change, &[]).await.map(drop)
     }
+}
+
+/// The settings of an app that its owner can see and change.
+pub(super) fn listed_settings(manifest: &Manifest) -> BTreeMap<String, String> {
+    let mut settings = manifest.settings.clone();
+    settings.retain(|name, _| !former_rules::is_removed(name));
+    settings
 }
 
 pub(super) fn check_settings(settings: &BTreeMap<String, String>) -> Result<(), FunctionsError> {

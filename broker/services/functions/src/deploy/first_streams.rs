@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use fleetline_bindings::placement::event_hub;
-use fleetline_types::Feature;
 
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::context::Core;
@@ -24,7 +23,7 @@ pub(super) async fn note_first_streams(
     stored: &mut StoredApp,
     settings: &BTreeMap<String, String>,
 ) -> Result<(), FunctionsError> {
-    if stored.named_streams.is_empty() || !core.devices.supports(Feature::FirstStreams) {
+    if stored.named_streams.is_empty() {
         return Ok(());
     }
     let apps = manifest::all(core.cluster.as_ref());

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_hub::stream::HubError;
-use fleetline_types::Feature;
 use futures::future::try_join_all;
 
 use crate::config::spec::FunctionSpec;
@@ -30,8 +29,7 @@ pub(super) async fn after_change(
     stored: &StoredApp,
     settings: &Settings,
 ) -> Result<BTreeMap<String, u64>, FunctionsError> {
-    let is_allowed = core.devices.supports(Feature::WaitingSenders);
-    let Some(active) = manifest.active().filter(|_| is_allowed) else { return Ok(BTreeMap::new()) };
+    let Some(active) = manifest.active() else { return Ok(BTreeMap::new()) };
     let before = store.stored(app, active).await?.unwrap_or_default();
     let now_ms = core.now_ms();
     let mut former = before.former_readers.clone();

@@ -1,4 +1,4 @@
-//! Reserves the plain name of a consumer group for one app, from feature level 4 on.
+//! Reserves the plain name of a consumer group for one app.
 //!
 //! `consumer_groups` reserves a name before the manifest that uses it is stored. An app that doesn't get the name uses a private
 //! group. `deployer` and `removal` release names afterwards.
@@ -17,7 +17,7 @@ use fleetline_devices::Condition;
 use fleetline_runtime::documents::Put;
 use fleetline_runtime::retry::retry;
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use serde::{Deserialize, Serialize};
 
 use super::version_groups::{groups_of, has_started_in};
@@ -97,9 +97,7 @@ pub(super) async fn reserve(
 
 /// Deletes the app's reservations that have ended. A failure is only logged, because those reservations block nobody.
 pub(super) async fn release(core: &Core, store: &AppStore, app: &str) {
-    if core.devices.supports(Feature::GroupReservations)
-        && let Err(error) = try_release(core, store, app).await
-    {
+    if let Err(error) = try_release(core, store, app).await {
         tracing::debug!(app, %error, "some unused reservations of consumer groups stay until the app's next change");
     }
 }

@@ -2,41 +2,44 @@
 //! `deployer`, `declared` and `local`.
 //!
 //! Invariants:
-//! 1. A version that wasn't validated stays so when it gets new settings or is activated again ([`StoredApp::is_validated`]).
+//! 1. A version keeps the rules that it was written for when it gets new settings or is activated again (`former_rules`).
 //! 2. Only a forced deployment or a rollback replaces a working app with one whose functions can't run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use fleetline_types::Feature;
 use fleetline_workers::AppFolder;
 
-use super::event_hubs::{EventHubs, Order, resolve};
-use super::validate::{admit_bindings, admit_durable, admit_external, admit_service_bus, check_prefix};
+use super::event_hubs::{self, EventHubs, resolve};
+use super::former_rules;
+use super::validate::{
+    admit_bindings, admit_durable, admit_service_bus, check_body_expressions, check_prefix,
+};
 use crate::app::{host_json, index, worker_settings};
-use crate::app_rules::{self, AZURE, INHERITED, SETTING, bindings_open_to_bodies};
 use crate::config::host_json::HostJson;
 use crate::config::host_overrides;
 use crate::config::spec::FunctionSpec;
 use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::external::connection::Settings;
-use crate::hosting::keep_old_timers_inactive;
 use crate::storage::function_metadata::StoredApp;
 
 /// Why a version is loaded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     Deployment,
-    /// Functions that can't run are accepted, and all event hubs are resolved as for a new app. See also [`load_deployment`].
+    /// Functions that can't run are accepted, and all event hubs are resolved as for a new app.
     ForcedDeployment,
+    /// A deployment by a hub file, which may say that its app was written for the former rules.
+    HubFile {
+        names_former_rules: bool,
+    },
     Settings,
     Rollback,
 }
 
 /// A version to load.
-#[derive(Clone)]
 pub(super) struct Candidate<'a> {
     pub(super) app: &'a str,
     pub(super) folder: PathBuf,
@@ -66,139 +69,63 @@ impl Loaded {
     }
 }
 
-/// Like [`load`], but a forced deployment replaces inherited rules with Azure's rules. Returns whether it has done so.
-///
-/// Some pipelines force every deployment. So the rules stay if the app can't be deployed with Azure's rules, if a binding would
-/// get another event hub, or if an expression could get another value. An output could then overwrite other data.
-pub(super) async fn load_deployment(
-    core: &Arc<Core>,
-    candidate: Candidate<'_>,
-    hubs: EventHubs,
-) -> Result<(Loaded, bool), FunctionsError> {
-    let Candidate { settings, change, previous, .. } = candidate;
-    let level = core.devices.feature_level();
-    if change != Change::ForcedDeployment
-        || !Feature::FunctionRules.is_enabled_at(level)
-        || app_rules::value(settings, previous.map(|(before, _)| before), level)? != INHERITED
-    {
-        return Ok((load(core, candidate, hubs).await?, false));
-    }
-    let mut with_azure = settings.clone();
-    with_azure.insert(SETTING.to_owned(), AZURE.to_owned());
-    let azure = load(core, Candidate { settings: &with_azure, ..candidate.clone() }, hubs.clone()).await;
-    let classic = load(core, candidate, hubs).await;
-    let obstacle = match azure {
-        // The bindings of functions that have failed to load may be unknown.
-        Ok(loaded) if loaded.function_names().is_empty() => "it has no functions".to_owned(),
-        Ok(mut loaded) => {
-            let changed = previous
-                .into_iter()
-                .chain([(&loaded.stored, settings)])
-                .find_map(|(version, settings)| {
-                    app_rules::bindings_that_depend_on_rules(version, settings).pop()
-                })
-                .map(|binding| format!("{binding} could get another value"));
-            let moved =
-                classic.as_ref().ok().and_then(|classic| moved_binding(&classic.stored, &loaded.stored));
-            let Some(obstacle) = changed.or(moved) else {
-                loaded.warnings.push(format!(
-                    "--force has given the app Azure's rules; to keep its earlier rules, set the app setting {SETTING}=classic"
-                ));
-                return Ok((loaded, true));
-            };
-            obstacle
-        }
-        Err(FunctionsError::Invalid(reason)) => reason,
-        Err(error) => return Err(error),
-    };
-    let mut loaded = classic?;
-    loaded.warnings.push(format!(
-        "the app keeps its classic rules until you set the app setting {SETTING}={AZURE}, because with Azure's rules {obstacle}"
-    ));
-    Ok((loaded, false))
-}
-
-/// Describes a binding that has different event hubs in two loads of the same version.
-fn moved_binding(before: &StoredApp, after: &StoredApp) -> Option<String> {
-    let event_hubs = |stored: &StoredApp| {
-        let mut found = BTreeMap::new();
-        for (function, _) in stored.functions() {
-            for binding in &function.bindings {
-                let name = binding.text("eventHubName").unwrap_or_default().to_owned();
-                found.insert(format!("function {} (binding {})", function.name, binding.name), name);
-            }
-        }
-        found
-    };
-    let after = event_hubs(after);
-    event_hubs(before).into_iter().find_map(|(binding, old)| {
-        let new = after.get(&binding).filter(|new| **new != old)?;
-        Some(format!("{binding} would use the event hub {new:?}"))
-    })
-}
-
 /// Starts the version's worker once to find its functions, and validates them for a hub with these event hubs.
 pub(super) async fn load(
     core: &Arc<Core>,
     candidate: Candidate<'_>,
-    mut hubs: EventHubs,
+    hubs: EventHubs,
 ) -> Result<Loaded, FunctionsError> {
     let Candidate { app, folder, settings, disabled, change, previous } = candidate;
-    let level = core.devices.feature_level();
-    let is_new = matches!(change, Change::Deployment | Change::ForcedDeployment);
-    let before = previous.map(|(before, _)| before);
-    let same_version = before.filter(|_| !is_new);
-    let has_azure_rules = app_rules::value(settings, before, level)? == AZURE;
-    let order = Order::of(settings, has_azure_rules)?;
-    let is_held = before.is_none_or(|before| before.is_held);
+    let is_new = !matches!(change, Change::Settings | Change::Rollback);
+    let same_version = previous.map(|(before, _)| before).filter(|_| !is_new);
 
     let mut host = host_json(&folder).await?;
-    if has_azure_rules {
-        host_overrides::apply(&mut host, settings)?;
+    host_overrides::apply(&mut host, settings)?;
+    let options = HostJson::read(&host, &core.options);
+    if same_version
+        .is_none_or(|same| HostJson::read(&same.host, &core.options).route_prefix != options.route_prefix)
+    {
+        check_prefix(&options)?;
     }
-    if is_new || has_azure_rules {
-        check_prefix(&HostJson::read(&host, &core.options))?;
-    }
-    let environment = worker_settings(app, is_held, has_azure_rules, settings.clone());
+    let environment = worker_settings(app, settings.clone());
     let (worker, mut stored) =
         index(core, app, AppFolder { root: folder, settings: environment, host_json: host }).await?;
-    stored.is_held = is_held;
-    stored.has_azure_rules = has_azure_rules;
-    stored.has_later_triggers = !has_azure_rules
-        && Feature::CompatibilityOptions.is_enabled_at(level)
-        && same_version.is_none_or(StoredApp::runs_later_triggers);
-    stored.is_validated = same_version.is_none_or(|same| same.is_validated);
-    stored.setting_changes = same_version.map(|same| same.setting_changes.clone()).unwrap_or_default();
+    if let Some(same) = same_version {
+        stored.keep_marks_of(same);
+    }
 
     let mut warnings = Vec::new();
     if stored.is_validated {
         let specs = FunctionSpec::all(stored.functions(), settings, disabled);
+        check_body_expressions(&specs, core.devices.feature_level())?;
         admit_service_bus(&mut stored, &specs, &hubs.streams, &worker);
         admit_bindings(&mut stored, &specs);
-        hubs.is_routed &= has_azure_rules;
-        let kept = previous.filter(|(before, settings)| {
-            let has_same_rules = before.has_azure_rules == has_azure_rules
-                && Order::of(settings, has_azure_rules).ok() == Some(order);
-            before.is_validated && has_same_rules && change != Change::ForcedDeployment
-        });
-        warnings = resolve(&mut stored, &specs, settings, &hubs, order, kept, is_new)?;
-        admit_external(&mut stored, level);
+        let inherited = if is_new {
+            former_rules::inherit(&stored, &specs, settings, &hubs, previous, change)?
+        } else {
+            None
+        };
+        if let Some(inherited) = inherited {
+            stored = inherited;
+        } else {
+            let kept =
+                previous.filter(|(before, _)| before.is_validated && change != Change::ForcedDeployment);
+            warnings = resolve(&mut stored, &specs, settings, &hubs, event_hubs::targets(kept, &hubs))?;
+        }
     }
-    if has_azure_rules && before.is_some_and(|before| !before.has_azure_rules) {
-        warnings.extend(bindings_open_to_bodies(&stored, settings).into_iter().map(|binding| {
-            format!(
-                "a message's body can choose {binding} from now on; write {{SystemProperties.iothub-connection-device-id}} \
-                 for the authenticated sender, and {{sys.utcNow}} for the time"
-            )
-        }));
+    let outdated = former_rules::outdated(&stored, settings, &hubs);
+    if !outdated.is_empty() {
+        // The resolver's advice is for bindings that can be deployed.
+        warnings = outdated.iter().map(ToString::to_string).collect();
     }
-    keep_old_timers_inactive(&mut stored, settings);
-    let is_durable = admit_durable(&mut stored, &worker, level);
+    let is_durable = admit_durable(&mut stored, &worker);
     let specs = FunctionSpec::all(stored.functions(), settings, disabled);
     let enabled = specs.into_iter().filter(|spec| !spec.disabled);
     let broken = enabled.filter_map(|spec| Some((spec.name, spec.trigger.err()?))).collect();
     let loaded = Loaded { worker, stored, is_durable, broken, warnings };
     if let Some((before, settings)) = previous {
+        let mut before = before.clone();
+        former_rules::keep_inactive(&mut before, settings);
         check_replacement(
             &loaded,
             &FunctionSpec::all(before.functions(), settings, &BTreeSet::new()),
@@ -212,8 +139,9 @@ pub(super) async fn load(
 fn check_replacement(loaded: &Loaded, before: &[FunctionSpec], change: Change) -> Result<(), FunctionsError> {
     let working: Vec<&String> =
         before.iter().filter(|spec| spec.trigger.is_ok()).map(|spec| &spec.name).collect();
+    let is_deployment = matches!(change, Change::Deployment | Change::HubFile { .. });
     let (outcome, hint) = match change {
-        Change::Deployment if !working.is_empty() => {
+        _ if is_deployment && !working.is_empty() => {
             ("the active version stays", "correct or disable them, or deploy with --force")
         }
         Change::Settings if !working.is_empty() => ("the settings stay unchanged", "disable them first"),
@@ -223,7 +151,7 @@ fn check_replacement(loaded: &Loaded, before: &[FunctionSpec], change: Change) -
         return Err(FunctionsError::Invalid(format!("{outcome}, because the app would have no functions")));
     }
     // A function that can't run in the active version either, such as one with an unsupported trigger, loses nothing.
-    let is_new = |name: &String| change == Change::Deployment && before.iter().all(|spec| spec.name != *name);
+    let is_new = |name: &String| is_deployment && before.iter().all(|spec| spec.name != *name);
     let is_only_broken = loaded.broken.len() == loaded.function_names().len();
     let broken =
         loaded.broken.iter().filter(|(name, _)| is_only_broken || is_new(name) || working.contains(name));

@@ -15,7 +15,7 @@
 //! 2. A node that is slow or behind spares the data of an app that was deployed meanwhile. It first reads the data, then checks
 //!    the current settings, and then deletes only the epoch, version or instance that it has read.
 //! 3. A node may still run the app after the wait for it has ended. It then takes no partition and gives up no record
-//!    (`App::is_deleted`). It can still commit in a group with a name from a binding, but from feature level 4 on, a later app
+//!    (`App::is_deleted`). It can still commit in a group with a name from a binding, but a later app
 //!    keeps its state under other keys (`bindings/keyed_state.rs`).
 
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_runtime::Table;
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::retry::retry;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -199,9 +199,6 @@ impl Remover {
     }
 
     async fn forget_dead_letters(&self, app: &str) -> Result<(), HubError> {
-        if !self.core.devices.supports(Feature::WaitingSenders) {
-            return Ok(());
-        }
         let prefix = dead_letter_owner(app, "");
         let is_gone = || self.is_deleted(app);
         let mut work = Vec::new();

@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 use fleetline_hub::http::reserved_paths::is_reserved;
 use fleetline_types::Feature;
 use fleetline_worker::Binding;
+use serde_json::Value as Json;
 
 use crate::bindings::dotnet;
-use crate::config::external_binding::service_of;
+use crate::config::expression::BODY;
 use crate::config::host_json::HostJson;
 use crate::config::spec::{FunctionSpec, StreamKind, StreamTrigger, Trigger};
 use crate::durable::is_client;
@@ -53,23 +54,22 @@ pub(crate) fn admit_bindings(stored: &mut StoredApp, specs: &[FunctionSpec]) {
     }
 }
 
-/// Accepts the app's bindings for external services, if the cluster's feature `level` allows them. Otherwise leaves their
-/// functions out, because a node of the previous release would make their records poison.
-pub(crate) fn admit_external(stored: &mut StoredApp, level: u32) {
-    for (function, _) in stored.functions().into_iter().filter(|(_, error)| error.is_none()) {
-        let Some(binding) = function.bindings.iter().find(|binding| service_of(binding).is_some()) else {
-            continue;
-        };
-        if Feature::ExternalBindings.is_enabled_at(level) {
-            stored.has_external_bindings = true;
-        } else {
-            let reason = format!(
-                "bindings of type {} need feature level {needed}; deploy the app again after the cluster's upgrade",
-                binding.kind,
-                needed = Feature::ExternalBindings.level()
-            );
-            stored.leave_out(&function.name, reason);
+/// Refuses `{$body.NAME}` at a feature `level` at which some node may not know it, and would make the function's records poison.
+pub(crate) fn check_body_expressions(specs: &[FunctionSpec], level: u32) -> Result<(), FunctionsError> {
+    let has_one = |spec: &&FunctionSpec| {
+        let properties = spec.inputs().chain(spec.outputs()).flat_map(|binding| binding.raw.values());
+        let mut expressions = properties.filter_map(Json::as_str).flat_map(|text| text.split('{').skip(1));
+        expressions.any(|expression| expression.trim_start().starts_with(BODY))
+    };
+    match specs.iter().find(has_one) {
+        Some(spec) if !Feature::BodyExpressions.is_enabled_at(level) => {
+            Err(FunctionsError::Invalid(format!(
+                "{{{BODY}NAME}} in function {} needs feature level {}; see `fleetline cluster upgrade`",
+                spec.name,
+                Feature::BodyExpressions.level()
+            )))
         }
+        _ => Ok(()),
     }
 }
 
@@ -105,24 +105,18 @@ pub(crate) fn admit_service_bus(
     }
 }
 
-/// Leaves out the Durable Functions that can't run with this kind of `worker` or at this feature `level`. Returns
-/// whether any Durable Function remains.
-pub(crate) fn admit_durable(stored: &mut StoredApp, worker: &str, level: u32) -> bool {
+/// Leaves out the Durable Functions that can't run with this kind of `worker`. Returns whether any Durable Function remains.
+pub(crate) fn admit_durable(stored: &mut StoredApp, worker: &str) -> bool {
     let is_durable = |binding: &Binding| {
         is_client(binding) || binding.is("orchestrationTrigger") || binding.is("activityTrigger")
     };
     let mut functions = stored.functions();
     functions.retain(|(function, error)| error.is_none() && function.bindings.iter().any(is_durable));
-    let reason = if !matches!(worker, "python" | "node") {
-        format!("Durable Functions are supported only for Python and Node, not for {worker} workers")
-    } else if !Feature::DurableFunctions.is_enabled_at(level) {
-        format!(
-            "Durable Functions need feature level {needed}; deploy the app again after the cluster's upgrade",
-            needed = Feature::DurableFunctions.level()
-        )
-    } else {
+    if matches!(worker, "python" | "node") {
         return !functions.is_empty();
-    };
+    }
+    let reason =
+        format!("Durable Functions are supported only for Python and Node, not for {worker} workers");
     for (function, _) in functions {
         stored.leave_out(&function.name, reason.clone());
     }
@@ -173,7 +167,7 @@ mod tests {
 
     use fleetline_worker::FunctionMetadata;
     use fleetline_workers::LoadedFunction;
-    use serde_json::{Value as Json, json};
+    use serde_json::json;
 
     use super::*;
 
@@ -187,17 +181,31 @@ mod tests {
     }
 
     #[test]
-    fn durable_functions_need_python_or_node_and_level_3() {
-        for (worker, level, refusal) in [
-            ("python", 3, None),
-            ("node", 2, Some("feature level 3")),
-            ("java", 3, Some("not for java workers")),
-            ("dotnet-isolated", 3, Some("not for dotnet-isolated workers")),
+    fn a_body_expression_needs_level_6() {
+        let check = |device: &str, level| {
+            let twin = json!({ "type": "twin", "direction": "in", "name": "t", "deviceId": device });
+            let stored = StoredApp::new(json!({}), &[loaded("f", [twin].into_iter())], false).unwrap();
+            check_body_expressions(
+                &FunctionSpec::all(stored.functions(), &BTreeMap::new(), &BTreeSet::new()),
+                level,
+            )
+        };
+        assert!(check("{ $body.deviceId }", 5).unwrap_err().to_string().contains("needs feature level 6"));
+        assert!(check("{$body.deviceId}", 6).is_ok() && check("{deviceId}", 5).is_ok());
+    }
+
+    #[test]
+    fn durable_functions_need_python_or_node() {
+        for (worker, refusal) in [
+            ("python", None),
+            ("node", None),
+            ("java", Some("not for java workers")),
+            ("dotnet-isolated", Some("not for dotnet-isolated workers")),
         ] {
             let functions = ["orchestrationTrigger", "httpTrigger"]
                 .map(|kind| loaded(kind, [json!({ "type": kind, "name": "t" })].into_iter()));
             let mut stored = StoredApp::new(json!({}), &functions, false).unwrap();
-            assert_eq!(admit_durable(&mut stored, worker, level), refusal.is_none());
+            assert_eq!(admit_durable(&mut stored, worker), refusal.is_none());
             let errors: Vec<_> = stored.functions().into_iter().map(|(_, error)| error).collect();
             assert_eq!((errors[0].is_some(), errors[1].is_some()), (refusal.is_some(), false));
             assert!(errors[0].as_deref().unwrap_or_default().contains(refusal.unwrap_or_default()));

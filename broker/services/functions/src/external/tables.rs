@@ -45,13 +45,11 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// Converts a function's object. The keys are the defaults for an object without keys. Without
-    /// `has_azure_rules`, only the ETag `*` counts, and other spellings of `ETag` are ordinary columns.
+    /// Converts a function's object. The keys are the defaults for an object without keys.
     pub(crate) fn new(
         object: Columns,
         mut partition_key: Option<String>,
         mut row_key: Option<String>,
-        has_azure_rules: bool,
     ) -> Result<Row, String> {
         let text = |value: Json| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let mut mode = Mode::Insert;
@@ -61,13 +59,11 @@ impl Row {
                 partition_key = Some(text(value));
             } else if name.eq_ignore_ascii_case("RowKey") {
                 row_key = Some(text(value));
-            } else if matches!(name.as_str(), "ETag" | "odata.etag")
-                || (has_azure_rules && name.eq_ignore_ascii_case("ETag"))
-            {
+            } else if name == "odata.etag" || name.eq_ignore_ascii_case("ETag") {
                 let etag = text(value);
                 if etag == "*" {
                     mode = Mode::Upsert;
-                } else if has_azure_rules && !etag.is_empty() && mode == Mode::Insert {
+                } else if !etag.is_empty() && mode == Mode::Insert {
                     mode = Mode::Replace(etag);
                 }
             } else if name != "Timestamp" {
@@ -309,16 +305,15 @@ mod tests {
 
     #[test]
     fn the_etag_decides_how_a_row_is_written() {
-        for (name, value, has_azure_rules, expected) in [
-            ("ETag", "*", false, Mode::Upsert),
-            ("etag", "*", false, Mode::Insert),
-            ("ETag", "W/1", false, Mode::Insert),
-            ("eTag", "*", true, Mode::Upsert),
-            ("etag", "W/1", true, Mode::Replace("W/1".to_owned())),
-            ("ETag", "", true, Mode::Insert),
+        for (name, value, expected) in [
+            ("ETag", "*", Mode::Upsert),
+            ("eTag", "*", Mode::Upsert),
+            ("ETag", "W/1", Mode::Replace("W/1".to_owned())),
+            ("etag", "W/1", Mode::Replace("W/1".to_owned())),
+            ("ETag", "", Mode::Insert),
         ] {
             let object = Columns::from_iter([(name.to_owned(), Json::from(value))]);
-            let row = Row::new(object, Some("p".to_owned()), Some("r".to_owned()), has_azure_rules).unwrap();
+            let row = Row::new(object, Some("p".to_owned()), Some("r".to_owned())).unwrap();
             assert_eq!(row.mode, expected, "{name} {value}");
         }
     }

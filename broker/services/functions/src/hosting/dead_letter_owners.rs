@@ -7,7 +7,6 @@ use std::sync::{Arc, Weak};
 
 use fleetline_delivery::owners::{OwnerKind, OwnerNames};
 use fleetline_hub::cluster::Cluster;
-use fleetline_types::Feature;
 
 use super::hosted_apps::HostedApps;
 use super::local_names::LocalNames;
@@ -33,8 +32,7 @@ pub(crate) fn dead_letter_owners(
             owners.version += 1;
             owners.kept_prefixes.push(dead_letter_owner(&name, ""));
         }
-        let is_allowed = cluster.devices().supports(Feature::WaitingSenders);
-        for app in apps.upgrade().filter(|_| is_allowed).map(|apps| apps.all()).unwrap_or_default() {
+        for app in apps.upgrade().map(|apps| apps.all()).unwrap_or_default() {
             owners.names.extend(app.dead_letter_owners.iter().map(|name| dead_letter_owner(&app.name, name)));
         }
         owners

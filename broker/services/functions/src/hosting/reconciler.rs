@@ -9,47 +9,17 @@ use fleetline_worker::LogLevel;
 
 use super::hosted_apps::HostedApps;
 use crate::app::{App, Source};
-use crate::config::external_binding::service_of;
-use crate::config::spec::{FunctionSpec, Trigger};
 use crate::context::Core;
+use crate::deploy::former_rules;
 use crate::error::FunctionsError;
 use crate::options::DRAINING_MAX;
 use crate::storage::app_store::{AppStore, LocalApp};
-use crate::storage::function_metadata::{LATER_TRIGGER, StoredApp};
 use crate::storage::manifest::{self, Manifest};
 use crate::storage::unpacked;
 use crate::triggers::stream::GroupNames;
 
 /// How often the service stops idle workers and retries apps that failed to load.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Keeps the queue and blob triggers of an app from an earlier release inactive. An upgrade must not make an app take
-/// messages from a queue that another system may be reading.
-fn keep_old_triggers_inactive(stored: &mut StoredApp) {
-    if stored.has_external_bindings {
-        return;
-    }
-    for (function, error) in stored.functions() {
-        if error.is_none() && function.trigger().and_then(service_of).is_some() {
-            let reason =
-                "the app was deployed before queue and blob triggers were supported; deploy it again";
-            stored.leave_out(&function.name, reason.to_owned());
-        }
-    }
-}
-
-/// Keeps the timers that earlier releases refuse inactive in a version from such a release. An upgrade must not start a function.
-pub(crate) fn keep_old_timers_inactive(stored: &mut StoredApp, settings: &BTreeMap<String, String>) {
-    if stored.runs_later_triggers() {
-        return;
-    }
-    for spec in FunctionSpec::all(stored.functions(), settings, &BTreeSet::new()) {
-        if matches!(&spec.trigger, Ok(Trigger::Timer(timer)) if timer.schedule.has_later_syntax) {
-            let reason = format!("a Windows time zone or a step that exceeds its field {LATER_TRIGGER}");
-            stored.leave_out(&spec.name, reason);
-        }
-    }
-}
 
 /// Stops all apps when the service's task is cancelled.
 struct Ending<'a>(&'a HostedApps);
@@ -168,9 +138,10 @@ impl Reconciler {
             Some(local) if local.name == name => (Source::Folder(local.folder.clone()), local.stored.clone()),
             _ => (Source::Stored(version.archive.clone()), self.store.read(name, version).await?),
         };
-        keep_old_triggers_inactive(&mut stored);
-        keep_old_timers_inactive(&mut stored, &manifest.settings);
-        Ok(App::new(self.core.clone(), name, revision, manifest, version, source, stored))
+        let outdated = former_rules::migrate(&self.core, &self.store, name, manifest, &mut stored).await?;
+        let app = App::new(self.core.clone(), name, revision, manifest, version, source, stored);
+        app.outdated.get_or_init(|| outdated);
+        Ok(app)
     }
 
     fn host(&self, app: Arc<App>) {

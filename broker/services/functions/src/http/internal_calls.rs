@@ -105,7 +105,7 @@ impl InternalCalls {
         *request.uri_mut() = target(&passed.path, &passed.raw_query)?;
         *request.headers_mut() = from_wire(passed.headers);
         let mut request = RestRequest::buffered(self.core.devices.clone(), PeerInfo::IN_PROCESS, request);
-        // Workflows and nodes of an earlier release don't remove these headers.
+        // Workflows don't remove these headers.
         if !passed.has_user {
             withhold(&mut request.headers, &self.core.devices.settings());
         }

@@ -280,7 +280,7 @@ impl Management {
     }
 
     async fn settings(self: Arc<Self>, request: RestRequest) -> RestResult {
-        let settings = self.deployer.settings(request.params.get("app")).await?;
+        let settings = self.deployer.settings(request.params.get("app"))?;
         Ok(json_response(StatusCode::OK, &json!(settings)))
     }
 

@@ -197,7 +197,7 @@ fn waits_for_outputs(app: &App, spec: &FunctionSpec, response: &http::HeaderMap)
         ["text/event-stream", "application/x-ndjson", "application/jsonl", "multipart/x-mixed-replace"];
     let content_type =
         response.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let must_flow = !app.stored.has_azure_rules || FLOWING.iter().any(|kind| content_type.starts_with(kind));
+    let must_flow = FLOWING.iter().any(|kind| content_type.starts_with(kind));
     let has_chosen_streaming = must_flow && matches!(app.kind.as_str(), "node" | "python");
     let mut others = spec.outputs().filter(|binding| !binding.is("http"));
     others.any(|binding| !has_chosen_streaming || spec.external.contains_key(&binding.name))

@@ -12,13 +12,12 @@ mod zip_file;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, BufRead, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, Read, Seek, Write};
 use std::path::{Component, Path, PathBuf};
 
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
-use fleetline_types::Feature;
 use parking_lot::{Mutex, MutexGuard};
 use tar::{Archive, Builder, EntryType, Header};
 
@@ -30,8 +29,6 @@ use crate::options::FunctionsOptions;
 const DEPTH_MAX: usize = 64;
 /// Bytes of one name in an archive.
 const NAME_BYTES_MAX: usize = 1024;
-/// The largest archive below that level.
-const LEGACY_ARCHIVE_BYTES_MAX: u64 = 32 << 20;
 
 /// One of these is held while a directory is created or removed. There are many, so that a large app rarely delays another.
 static LOCKS: [Mutex<()>; 64] = [const { Mutex::new(()) }; 64];
@@ -41,40 +38,11 @@ static LOCKS: [Mutex<()>; 64] = [const { Mutex::new(()) }; 64];
 pub(crate) struct Limits {
     bytes_max: u64,
     files_max: usize,
-    /// Whether a node of release 0.2.0 must be able to unpack the archive.
-    is_legacy: bool,
 }
 
 impl Limits {
-    /// The limits of this release.
     pub(crate) fn new(options: &FunctionsOptions) -> Limits {
-        Limits {
-            bytes_max: options.unpacked_bytes_max,
-            files_max: options.unpacked_files_max,
-            is_legacy: false,
-        }
-    }
-
-    /// The limits for a new archive in a cluster at this feature level.
-    pub(crate) fn at(self, level: u32) -> Limits {
-        if Feature::FunctionArchives.is_enabled_at(level) {
-            return self;
-        }
-        Limits {
-            bytes_max: self.bytes_max.min(512 << 20),
-            files_max: self.files_max.min(50_000),
-            is_legacy: true,
-        }
-    }
-
-    fn require_extended(&self, what: &str) -> Result<(), FunctionsError> {
-        if self.is_legacy {
-            return Err(bad(format!(
-                "{what} needs feature level {needed}; see `fleetline cluster upgrade`",
-                needed = Feature::FunctionArchives.level()
-            )));
-        }
-        Ok(())
+        Limits { bytes_max: options.unpacked_bytes_max, files_max: options.unpacked_files_max }
     }
 }
 
@@ -141,20 +109,11 @@ fn unpack_into(
     folder: &Path,
     limits: &Limits,
 ) -> Result<PathBuf, FunctionsError> {
-    let size = content.seek(SeekFrom::End(0))?;
-    if limits.is_legacy && size > LEGACY_ARCHIVE_BYTES_MAX {
-        return Err(FunctionsError::TooLarge(format!(
-            "the archive has {size} bytes, the limit is {LEGACY_ARCHIVE_BYTES_MAX}; a larger archive needs feature level \
-             {needed}, see `fleetline cluster upgrade`",
-            needed = Feature::FunctionArchives.level()
-        )));
-    }
     content.rewind()?;
     let mut target =
         Target { root: folder, limits, bytes_left: limits.bytes_max, entries: 0, folders: BTreeSet::new() };
     let is_zip = content.fill_buf()?.starts_with(b"PK");
     if is_zip {
-        limits.require_extended("a zip file")?;
         zip_file::unpack(content, &mut target)?;
     } else if content.fill_buf()?.starts_with(b"\x1f\x8b") {
         unpack_tar(content, &mut target)?;
@@ -165,9 +124,9 @@ fn unpack_into(
         return Err(bad("it is empty"));
     }
     match app_root(folder)? {
-        Some(root) if root != folder => limits.require_extended("an app inside a directory").map(|()| root),
+        Some(root) => Ok(root),
         None if is_zip => Err(bad("it has no host.json at its top or in its only directory")),
-        _ => Ok(folder.to_owned()),
+        None => Ok(folder.to_owned()),
     }
 }
 
@@ -472,20 +431,11 @@ mod tests {
     }
 
     #[test]
-    fn new_forms_need_level_3() {
+    fn an_app_may_be_wrapped_in_a_directory() {
         let scratch = tempfile::tempdir().unwrap();
-        let at = |level, bytes: &[u8]| {
-            super::unpack(
-                io::Cursor::new(bytes),
-                &scratch.path().join("out"),
-                &Limits::new(&options()).at(level),
-            )
-        };
         let wrapped = archive(&[("app/host.json", EntryType::Regular, b"{}")]);
-        for bytes in [wrapped.clone(), b"PK".to_vec(), vec![0; (32 << 20) + 1]] {
-            assert!(at(2, &bytes).unwrap_err().to_string().contains("needs feature level 3"));
-        }
-        at(3, &wrapped).unwrap();
+        super::unpack(io::Cursor::new(wrapped), &scratch.path().join("out"), &Limits::new(&options()))
+            .unwrap();
         assert!(scratch.path().join("out/host.json").is_file());
     }
 

@@ -13,10 +13,6 @@ use serde_json::{Map, Value as Json};
 use crate::error::FunctionsError;
 use crate::options::{FUNCTIONS_MAX, METADATA_BYTES_MAX};
 
-/// Ends the reason of a function that can't run without [`StoredApp::runs_later_triggers`].
-pub(crate) const LATER_TRIGGER: &str = "needs a deployment at feature level 5, or feature level 4 and the app \
-     setting FLEETLINE_COMPATIBILITY=azure";
-
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct StoredFunction {
@@ -56,42 +52,41 @@ fleetline_types::debug_without_secrets!(SettingChange {});
 pub(crate) struct StoredApp {
     /// `host.json`, with the overrides from the app's settings.
     pub(crate) host: Json,
-    /// The app was validated at deployment (`deploy/validate.rs`), so its event hubs are private to it. Apps of
-    /// release 0.1.0 weren't.
+    /// Its event hub names were resolved, and its bindings were validated. Only `deploy/former_rules.rs` and the code that loads a
+    /// version read this and the other marks of rules. They are all set in a new version.
     #[serde(rename = "isJudged", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_validated: bool,
-    /// The app is isolated: its worker gets the app's name, its own user and restricted network access
-    /// (`broker/services/workers`). Apps from before isolation keep their access, also in later versions.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_held: bool,
-    /// The app's storage, Cosmos DB and Event Grid bindings were accepted at deployment. Written from feature level 3 on.
+    /// A node of release 0.5.0 isolates only the apps with this mark. This release isolates all apps.
+    #[serde(rename = "isHeld", skip_serializing_if = "std::ops::Not::not")]
+    is_isolated: bool,
+    /// Its queue and blob triggers may run.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_external_bindings: bool,
     /// Its worker takes HTTP requests as streams.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) streams_http: bool,
-    /// The event hub names, in lower case, that meant named streams when the app was deployed. Named streams exist from
-    /// feature level 3 on, so the field isn't written before.
+    /// The event hub names, in lower case, that meant named streams when the app was deployed.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) named_streams: BTreeSet<String>,
-    /// The number of the named stream that each trigger was first deployed on, by `GroupNames::on_stream`. Written from feature
-    /// level 4 on.
+    /// The number of the named stream that each trigger was first deployed on, by `GroupNames::on_stream`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) first_streams: BTreeMap<String, u32>,
-    /// The version follows Azure's rules instead of the classic rules (`app_rules.rs`). Written from feature level 4 on.
+    /// It wasn't written for the classic rules.
     #[serde(rename = "hasLevel4Rules", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_azure_rules: bool,
-    /// The version has the classic rules, but may run the triggers that release 0.3.0 refuses. Written from feature level 5 on.
+    /// It was written for the classic rules, but its Service Bus triggers and all its schedules may run.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_later_triggers: bool,
-    /// A trigger reads the stream `events` in place of the built-in endpoint. Written from feature level 4 on.
+    /// It was written for today's rules. Release 0.5.0 ignores this mark.
+    #[serde(rename = "hasLevel6Rules", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_level_6_rules: bool,
+    /// A trigger reads the stream `events` in place of the built-in endpoint.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) reads_routed_events: bool,
-    /// The settings that differ from those of the version before it, for a rollback. Written from feature level 4 on.
+    /// The settings that differ from those of the version before it, for a rollback.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) setting_changes: BTreeMap<String, SettingChange>,
-    /// The functions of other versions that may have left dead letters, each with the time when it stopped reading. Written from
-    /// feature level 4 on.
+    /// The functions of other versions that may have left dead letters, each with the time when it stopped reading.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) former_readers: BTreeMap<String, u64>,
     functions: Vec<StoredFunction>,
@@ -130,12 +125,27 @@ impl StoredApp {
             }
         };
         let functions = functions.iter().map(stored).collect();
-        Ok(StoredApp { host, streams_http, functions, ..StoredApp::default() })
+        Ok(StoredApp {
+            host,
+            streams_http,
+            functions,
+            is_validated: true,
+            is_isolated: true,
+            has_external_bindings: true,
+            has_azure_rules: true,
+            has_level_6_rules: true,
+            ..StoredApp::default()
+        })
     }
 
-    /// Whether Service Bus triggers, Windows time zones and long steps of schedules may run.
-    pub(crate) fn runs_later_triggers(&self) -> bool {
-        self.has_azure_rules || self.has_later_triggers
+    /// Takes over the records of an earlier load of the same version.
+    pub(crate) fn keep_marks_of(&mut self, same: &StoredApp) {
+        self.is_validated = same.is_validated;
+        self.has_external_bindings = same.is_validated;
+        self.has_azure_rules = same.has_azure_rules;
+        self.has_later_triggers = same.has_later_triggers;
+        self.has_level_6_rules = same.has_level_6_rules;
+        self.setting_changes.clone_from(&same.setting_changes);
     }
 
     /// Marks a function as unable to run.
@@ -145,13 +155,13 @@ impl StoredApp {
         }
     }
 
-    /// Changes the event hub that a binding names.
-    pub(crate) fn set_event_hub(&mut self, function: &str, binding: &str, name: &str) {
+    /// Changes a property of a binding.
+    pub(crate) fn set_property(&mut self, function: &str, binding: &str, property: &str, value: &str) {
         let of_function = self.functions.iter_mut().filter(|found| found.name == function);
         let bindings = of_function.flat_map(|found| &mut found.bindings);
         for raw in bindings.filter(|raw| raw.get("name").and_then(Json::as_str) == Some(binding)) {
-            raw.retain(|key, _| !key.eq_ignore_ascii_case("eventHubName"));
-            raw.insert("eventHubName".to_owned(), name.into());
+            raw.retain(|key, _| !key.eq_ignore_ascii_case(property));
+            raw.insert(property.to_owned(), value.into());
         }
     }
 
@@ -186,11 +196,6 @@ impl StoredApp {
                 Ok(bindings) => (bindings, None),
                 Err(error) => (Vec::new(), Some(error.to_string())),
             };
-            // Nodes of earlier releases can't run this trigger, and an upgrade must not start a function.
-            let is_too_old =
-                !self.runs_later_triggers() && bindings.iter().any(|binding| binding.is("serviceBusTrigger"));
-            let error =
-                error.or_else(|| is_too_old.then(|| format!("a Service Bus trigger {LATER_TRIGGER}")));
             let metadata = FunctionMetadata {
                 id: String::new(),
                 name: stored.name.clone(),
@@ -295,6 +300,15 @@ mod tests {
         let text = r#"{"host":null,"firstStreams":{"g":1},"formerReaders":{"f":2},"functions":[]}"#;
         assert_eq!(StoredApp::decode("a", text.as_bytes()).unwrap().encode().unwrap(), text);
         assert_eq!(StoredApp::default().encode().unwrap(), r#"{"host":null,"functions":[]}"#);
+    }
+
+    #[test]
+    fn a_new_version_has_all_marks_that_release_0_5_0_reads() {
+        let text = concat!(
+            r#"{"host":null,"isJudged":true,"isHeld":true,"hasExternalBindings":true,"hasLevel4Rules":true,"#,
+            r#""hasLevel6Rules":true,"functions":[]}"#
+        );
+        assert_eq!(StoredApp::new(Json::Null, &[], false).unwrap().encode().unwrap(), text);
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub(crate) struct Version {
     pub(crate) worker: String,
     /// When it was deployed, in milliseconds since 1970.
     pub(crate) at_ms: u64,
-    /// The version that was active at its deployment, unless that was the latest version. Written from feature level 4 on.
+    /// The version that was active at its deployment, unless that was the latest version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) replaced: Option<u64>,
 }
@@ -47,7 +47,7 @@ pub(crate) struct Keys {
     /// May call one function; by function and name.
     pub(crate) functions: BTreeMap<String, BTreeMap<String, String>>,
     /// May call the management API of Durable Functions, and nothing else. Only an app that has had Durable Functions has
-    /// this key, so it is written from feature level 3 on.
+    /// this key.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) durable: String,
 }
@@ -74,12 +74,10 @@ pub(crate) struct Manifest {
     pub(crate) settings: BTreeMap<String, String>,
     /// Functions that are turned off.
     pub(crate) disabled: BTreeSet<String>,
-    /// The private consumer groups that functions have used from their start (`stream/consumer_group.rs`). Written from feature
-    /// level 3 on.
+    /// The private consumer groups that functions have used from their start (`stream/consumer_group.rs`).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) private_groups: BTreeSet<String>,
-    /// Distinguishes the app from deleted apps of its name: the version of the empty setting that it has replaced. Written from
-    /// feature level 4 on.
+    /// Distinguishes the app from deleted apps of its name: the version of the empty setting that it has replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) incarnation: Option<u64>,
     pub(crate) keys: Keys,

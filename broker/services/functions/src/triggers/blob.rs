@@ -215,7 +215,7 @@ async fn call_for(
         skip("this version was replaced or deleted");
         return Ok(None);
     };
-    if caller.has_azure_rules && !blob.metadata.is_empty() {
+    if !blob.metadata.is_empty() {
         let names = caller.core.external.blobs(&source.connection).metadata_names(&path).await;
         for name in caller.observed(&source.binding.name, begun, caller.core.options.backoff.1, names)? {
             if let Some(value) = blob.metadata.remove(&name.to_ascii_lowercase()) {

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_types::Feature;
 use fleetline_worker::Value;
 use serde_json::{Map, Value as Json};
 
@@ -22,7 +21,7 @@ pub(crate) async fn dispatch(
     id: String,
     event: Json,
 ) -> Result<Bytes, CallError> {
-    if app.is_unable(&spec.name) && app.core.devices.supports(Feature::ForwardedInvocations) {
+    if app.is_unable(&spec.name) {
         let forwarded = ForwardedEvent {
             app: app.name.clone(),
             function: spec.name.clone(),

@@ -24,7 +24,6 @@ pub(super) fn scope(caller: Caller<'_>, id: &str, salt: u64, metadata: Fields, b
         seed: crate::ids::number_of(id.as_bytes()),
         salt,
         function: caller.spec.name.clone(),
-        has_azure_rules: caller.has_azure_rules,
     }
 }
 

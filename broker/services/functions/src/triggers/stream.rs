@@ -15,7 +15,7 @@
 //! 2. A batch's changes to its own partition are in the entry that stores its checkpoint, so they are applied exactly
 //!    once (P15). A fenced run changes nothing.
 //! 3. The checkpoint passes a record only if its function succeeded, or if the same entry appends it as a poison
-//!    record. From feature level 4 on, a poison record is a dead letter too, which an operator can resend.
+//!    record. A poison record is a dead letter too, which an operator can resend.
 //!
 //! A function on a named stream has no device in its partition. Its checkpoint's entry holds only its state, and all
 //! outputs and poison records are delivered before that entry, at least once.
@@ -39,12 +39,13 @@ mod scaler;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use fleetline_bindings::placement::event_hub;
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_types::PartitionId;
 use tokio::sync::watch;
 
 use crate::app::App;
-use crate::config::spec::{FunctionSpec, StreamKind, StreamTrigger, Trigger, connect};
+use crate::config::spec::{FunctionSpec, StreamKind, StreamTrigger, Trigger};
 use crate::context::Core;
 use crate::stats::FunctionStats;
 
@@ -83,8 +84,10 @@ impl StreamFunction {
         let Ok(Trigger::Stream(trigger)) = &spec.trigger else { return None };
         let names = GroupNames::of(&app.name, spec)?;
         let group = app.private_groups.get(&names.private).unwrap_or(&names.plain).clone();
-        let mut trigger =
-            connect(trigger.clone(), &app.functions, &app.core.hub_name(), app.stored.is_validated);
+        let mut trigger = StreamTrigger {
+            event_hub: event_hub(&trigger.hub_name, &app.core.hub_name()),
+            ..trigger.clone()
+        };
         let is_named =
             |name: &String| trigger.kind == StreamKind::Events && app.stored.named_streams.contains(name);
         let named_stream =
@@ -124,10 +127,7 @@ impl StreamFunction {
     /// Whether the invocations for single records of different devices must not overlap, as with Azure's current extension.
     fn is_sequential(&self) -> bool {
         let app = &self.app;
-        app.keeps_state()
-            || (self.trigger.kind == StreamKind::Events
-                && app.stored.has_azure_rules
-                && !app.host.has_old_bundle)
+        app.keeps_state() || (self.trigger.kind == StreamKind::Events && !app.host.has_old_bundle)
     }
 
     /// The partitions that the function reads.

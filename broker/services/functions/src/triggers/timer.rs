@@ -60,7 +60,7 @@ pub(crate) struct TimerRow {
     done: bool,
     /// The tick was late when it was taken.
     late: bool,
-    /// The ID of the schedule that the tick belongs to. Written from feature level 4 on.
+    /// The ID of the schedule that the tick belongs to. It is empty in rows of earlier releases.
     #[serde(skip_serializing_if = "String::is_empty")]
     schedule: String,
 }
@@ -180,7 +180,7 @@ impl Timer {
             return Ok(SLEEP_MAX);
         }
         let is_deployed_since = row.tick < self.app.deployed_ms && self.app.deployed_ms <= now;
-        if self.trigger.on_startup && self.app.stored.has_azure_rules && is_deployed_since {
+        if self.trigger.on_startup && is_deployed_since {
             let startup = self.taken(now, row.started_ms, now);
             return self.fire(startup, version, stop).await;
         }
@@ -263,11 +263,7 @@ impl Timer {
             started_ms: now,
             done: false,
             late: false,
-            schedule: if self.app.stored.has_azure_rules {
-                self.trigger.schedule_id.clone()
-            } else {
-                String::new()
-            },
+            schedule: self.trigger.schedule_id.clone(),
         }
     }
 

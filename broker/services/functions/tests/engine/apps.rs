@@ -26,7 +26,7 @@ async fn versions() {
     };
     let text: String = (0..20_000).map(|_| draw()).collect();
     let archive = rig.archive(&app(), &json!({ "text": text }));
-    assert_eq!(rig.services[0].deploy("app", archive.clone()).await.unwrap(), 1);
+    assert_eq!(rig.services[0].deploy("app", archive.clone(), Default::default()).await.unwrap(), 1);
     let parts = archives(&rig);
     assert!(parts.len() > 3 && parts.iter().all(|(_, size)| *size <= 60 << 10), "{parts:?}");
     for version in 2..=7 {
@@ -134,18 +134,20 @@ async fn refusals() {
         let text = found.unwrap_err().to_string();
         assert!(text.contains(part), "{text}");
     };
-    refused(service.deploy("Bad Name", archive.clone()).await, "not a valid app name");
-    refused(service.deploy("app", "no archive".into()).await, "archive can't be used");
-    refused(service.deploy("app", vec![0; (32 << 20) + 1].into()).await, "the limit is 33554432");
+    refused(service.deploy("Bad Name", archive.clone(), Default::default()).await, "not a valid app name");
+    refused(service.deploy("app", "no archive".into(), Default::default()).await, "archive can't be used");
     let twice = json!([{ "name": "f", "bindings": [] }, { "name": "F", "bindings": [] }]);
-    refused(service.deploy("app", rig.archive(&twice, &json!({}))).await, "two functions");
+    refused(
+        service.deploy("app", rig.archive(&twice, &json!({})), Default::default()).await,
+        "two functions",
+    );
     *rig.workers.broken.lock() = Some("SyntaxError: line 3".into());
-    refused(service.deploy("app", archive.clone()).await, "SyntaxError: line 3");
+    refused(service.deploy("app", archive.clone(), Default::default()).await, "SyntaxError: line 3");
     *rig.workers.broken.lock() = None;
     assert_eq!(archives(&rig), []);
     assert_eq!(service.list(), json!({ "apps": [] }));
     let many = (0..300).map(|n| (format!("S{n}"), String::new())).collect();
-    service.deploy("app", archive).await.unwrap();
+    service.deploy("app", archive, Default::default()).await.unwrap();
     assert!(matches!(service.set_settings("app", many).await, Err(FunctionsError::TooLarge(_))));
     let bad = [("A=B".to_owned(), String::new())].into();
     assert!(matches!(service.set_settings("app", bad).await, Err(FunctionsError::Invalid(_))));
@@ -197,15 +199,15 @@ async fn settings_come_with_the_archive() {
     *rig.workers.needed.lock() = Some("LIMIT".into());
     let service = &rig.services[0];
     let archive = rig.archive(&app(), &json!({}));
-    let refused = service.deploy("app", archive.clone()).await.unwrap_err().to_string();
+    let refused = service.deploy("app", archive.clone(), Default::default()).await.unwrap_err().to_string();
     assert!(refused.contains("KeyError: LIMIT"), "{refused}");
     let with = |name: &str| [(name.to_owned(), "1".to_owned())].into();
     assert!(matches!(
-        service.deploy_with("app", archive.clone(), with("A=B")).await,
+        service.deploy("app", archive.clone(), with("A=B")).await,
         Err(FunctionsError::Invalid(_))
     ));
-    assert_eq!(service.deploy_with("app", archive.clone(), with("LIMIT")).await.unwrap(), 1);
-    assert_eq!(service.deploy_with("app", archive, with("OTHER")).await.unwrap(), 2);
+    assert_eq!(service.deploy("app", archive.clone(), with("LIMIT")).await.unwrap(), 1);
+    assert_eq!(service.deploy("app", archive, with("OTHER")).await.unwrap(), 2);
 }
 
 /// One function that doesn't load, or has a trigger or an output that isn't known, leaves the others; all say why.
@@ -265,7 +267,12 @@ async fn local_development() {
     let print = std::sync::Arc::new(move |line: &fleetline_functions::KeptLine| {
         let _ = lines.send(line.message.clone());
     });
-    let task = tokio::spawn(rig.services[0].clone().run_local("dev", folder.path().to_owned(), print));
+    let task = tokio::spawn(rig.services[0].clone().run_local(
+        "dev",
+        folder.path().to_owned(),
+        Default::default(),
+        print,
+    ));
     assert_eq!(printed.recv().await.unwrap(), "loaded 1 functions: one");
     assert!(printed.recv().await.unwrap().starts_with("functions that need a key accept ?code="));
     write("functions.json", function("another").to_string());
@@ -276,7 +283,7 @@ async fn local_development() {
     task.abort();
     let bad = rig.services[0]
         .clone()
-        .run_local("Bad Name", folder.path().to_owned(), std::sync::Arc::new(|_| {}))
+        .run_local("Bad Name", folder.path().to_owned(), Default::default(), std::sync::Arc::new(|_| {}))
         .await;
     assert!(matches!(bad, Err(FunctionsError::Invalid(_))));
 }

@@ -17,7 +17,6 @@ async fn move_to(rig: &Rig, function: &str, body: Json) -> (u16, Json) {
 async fn a_disabled_function_repeats_or_skips_records() {
     for (named, group) in [("", "$fn-app-f"), ("$Default", "$fn-app/f/$Default")] {
         let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
-        rig.world.hub.raise_level(3);
         ["0", "1", "2"].into_iter().for_each(|body| rig.world.send("d", body));
         let functions = json!([
             { "name": "f", "bindings": [{ "type": "eventHubTrigger", "name": "e", "consumerGroup": named }] },
@@ -50,7 +49,6 @@ async fn a_disabled_function_repeats_or_skips_records() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_move_does_not_skip_the_backlog() {
     let (rig, group) = (Rig::new(1, 1, handler(|_, _| outputs(&[]))), "$fn-app-f");
-    rig.world.hub.raise_level(3);
     let functions = json!([{ "name": "f", "bindings": [{ "type": "eventHubTrigger", "name": "e" }] }]);
     let host = json!({ "extensions": { "eventHubs": { "initialOffsetOptions": { "type": "fromEnd" } } } });
     rig.deploy_with("app", functions, host).await;
@@ -58,8 +56,6 @@ async fn an_interrupted_move_does_not_skip_the_backlog() {
     rig.world.send("d", "0");
     rig.until_processed(group, 1).await;
     rig.services[0].set_enabled("app", "f", false).await.unwrap();
-    assert_eq!(move_to(&rig, "f", json!({ "to": "latest" })).await.0, 400);
-    rig.world.hub.raise_level(4);
     assert_eq!(move_to(&rig, "f", json!({ "to": "latest" })).await.0, 200);
     rig.world.send("d", "1");
 

@@ -57,9 +57,8 @@ struct Hub {
 }
 
 impl Hub {
-    fn new(kind: &'static str, level: u32) -> Hub {
+    fn new(kind: &'static str) -> Hub {
         let rig = Rig::with(1, 1, kind, handler(|_, _| throws("broken")), |options| options);
-        rig.world.hub.raise_level(level);
         rig.world.create_device("d");
         let delivery = Delivery::new(rig.world.node(1), DeliveryOptions::default());
         delivery.add_owners(rig.services[0].dead_letter_owners());
@@ -110,7 +109,7 @@ impl Hub {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_batch_is_listed_and_its_records_are_resent_one_by_one() {
-    let hub = Hub::new("fake", 4);
+    let hub = Hub::new("fake");
     for body in ["1", "2", "3"] {
         let property = |name: &str, value: &str| Property { name: name.into(), value: value.into() };
         let id = SystemProperty::ConnectionAuthMethod.number().into();
@@ -157,7 +156,7 @@ async fn a_failed_batch_is_listed_and_its_records_are_resent_one_by_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resent_record_changes_the_keyed_state() {
-    let hub = Hub::new("wasm", 4);
+    let hub = Hub::new("wasm");
     ["1", "2"].into_iter().for_each(|body| hub.rig.world.send("d", body));
     hub.deploy("one").await;
     hub.rig.until_processed(GROUP, 1).await;
@@ -178,7 +177,7 @@ async fn a_resent_record_changes_the_keyed_state() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_outlast_their_function_and_go_with_their_app() {
-    let hub = Hub::new("fake", 4);
+    let hub = Hub::new("fake");
     hub.rig.world.send("d", "1");
     hub.deploy("one").await;
     hub.rig.until_processed(GROUP, 1).await;
@@ -206,7 +205,7 @@ async fn dead_letters_outlast_their_function_and_go_with_their_app() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dead_letters_of_a_disabled_function_are_counted_and_wait_for_it() {
-    let hub = Hub::new("fake", 4);
+    let hub = Hub::new("fake");
     hub.rig.world.send("d", "1");
     hub.deploy("one").await;
     hub.rig.until_processed(GROUP, 1).await;
@@ -225,7 +224,7 @@ async fn the_dead_letters_of_a_disabled_function_are_counted_and_wait_for_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_node_keeps_the_dead_letters_of_its_local_app() {
-    let hub = Hub::new("fake", 4);
+    let hub = Hub::new("fake");
     let (world, scratch, folder) =
         (&hub.rig.world, tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let start =
@@ -233,7 +232,7 @@ async fn a_restarted_node_keeps_the_dead_letters_of_its_local_app() {
     // Without a worker, the first line is the error of loading the app.
     let (sender, mut lines) = tokio::sync::mpsc::unbounded_channel();
     let print = Arc::new(move |_: &fleetline_functions::KeptLine| sender.send(()).unwrap_or_default());
-    let running = tokio::spawn(start().run_local("app", folder.path().to_owned(), print));
+    let running = tokio::spawn(start().run_local("app", folder.path().to_owned(), Default::default(), print));
     lines.recv().await.unwrap();
     running.abort();
 
@@ -249,18 +248,8 @@ async fn a_restarted_node_keeps_the_dead_letters_of_its_local_app() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn below_level_4_a_poison_record_is_only_in_the_stream() {
-    let hub = Hub::new("fake", 3);
-    hub.rig.world.send("d", "1");
-    hub.deploy("one").await;
-    hub.rig.until_processed(GROUP, 1).await;
-    assert_eq!(hub.rig.world.records_from("functionPoison").len(), 1);
-    assert!(hub.rig.world.documents("route/").is_empty());
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_run_that_has_lost_its_partition_stores_no_dead_letter() {
-    let hub = Hub::new("fake", 4);
+    let hub = Hub::new("fake");
     let (world, partition) = (&hub.rig.world, PartitionId(0));
     let node = world.node(1);
     hub.repair(Arc::new(move |_: u64, _: String, _: Invocation| {

@@ -1,4 +1,4 @@
-//! What a deployment, a change of settings and a rollback keep, and the rules of feature level 4.
+//! What a deployment, a change of settings and a rollback keep.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +16,7 @@ use super::fakes::{Handler, Rig, handler, outputs};
 const GROUP: &str = "$fn-app-f";
 
 fn rig_with(handler: Handler) -> Rig {
-    let rig = Rig::new(1, 1, handler);
-    rig.world.hub.raise_level(4);
-    rig
+    Rig::new(1, 1, handler)
 }
 
 fn rig() -> Rig {
@@ -35,7 +33,7 @@ fn reader(name: &str) -> Json {
 
 async fn deploy(rig: &Rig, functions: &Json, pairs: &[(&str, &str)]) -> Result<u64, String> {
     let archive = rig.archive(functions, &json!({}));
-    rig.services[0].deploy_with("app", archive, settings(pairs)).await.map_err(|error| error.to_string())
+    rig.services[0].deploy("app", archive, settings(pairs)).await.map_err(|error| error.to_string())
 }
 
 fn manifest(rig: &Rig) -> Json {
@@ -110,17 +108,14 @@ async fn a_version_that_was_rolled_back_gets_its_settings_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn from_level_4_on_a_rollback_skips_a_version_that_was_rolled_back() {
-    for (level, expected) in [(3, 2), (4, 1)] {
-        let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
-        rig.world.hub.raise_level(level);
+async fn a_rollback_skips_a_version_that_was_rolled_back() {
+    let rig = rig();
+    deploy(&rig, &reader(""), &[]).await.unwrap();
+    for _ in 0..2 {
         deploy(&rig, &reader(""), &[]).await.unwrap();
-        for version in [1, expected] {
-            deploy(&rig, &reader(""), &[]).await.unwrap();
-            let mount = rig.services[0].http.clone();
-            let (_, answer) = request(mount, "POST", "/functions/apps/app/rollback", &Json::Null).await;
-            assert_eq!(answer["version"], version, "level {level}");
-        }
+        let mount = rig.services[0].http.clone();
+        let (_, answer) = request(mount, "POST", "/functions/apps/app/rollback", &Json::Null).await;
+        assert_eq!(answer["version"], 1);
     }
 }
 
@@ -131,16 +126,13 @@ fn kept_versions(rig: &Rig) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn versions_that_were_rolled_back_do_not_displace_the_working_version() {
-    for level in [3, 4] {
-        let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
-        rig.world.hub.raise_level(level);
+    let rig = rig();
+    deploy(&rig, &reader(""), &[]).await.unwrap();
+    for _ in 2..=8 {
         deploy(&rig, &reader(""), &[]).await.unwrap();
-        for _ in 2..=8 {
-            deploy(&rig, &reader(""), &[]).await.unwrap();
-            rig.services[0].rollback("app", 1).await.unwrap();
-        }
-        assert_eq!(kept_versions(&rig), [1, 5, 6, 7, 8], "level {level}");
+        rig.services[0].rollback("app", 1).await.unwrap();
     }
+    assert_eq!(kept_versions(&rig), [1, 5, 6, 7, 8]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,20 +216,13 @@ async fn a_trigger_that_moves_or_is_renamed_reports_its_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_setting_overrides_host_json_only_under_the_rules_of_azure() {
+async fn a_setting_overrides_host_json() {
     let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
     let http = json!([{ "name": "f", "bindings": [{ "type": "httpTrigger", "name": "r" }] }]);
     let name = "AzureFunctionsJobHost__extensions__http__routePrefix";
     deploy(&rig, &http, &[]).await.unwrap();
-    let early = deploy(&rig, &http, &[("FLEETLINE_COMPATIBILITY", "azure")]).await;
-    assert!(early.unwrap_err().contains("needs feature level 4"));
-    rig.world.hub.raise_level(4);
-    // This prefix is refused wherever it takes effect.
-    rig.services[0].set_settings("app", settings(&[(name, "devices")])).await.unwrap();
-    deploy(&rig, &http, &[]).await.unwrap();
-    let azure = ("FLEETLINE_COMPATIBILITY", "azure");
-    assert!(deploy(&rig, &http, &[azure]).await.unwrap_err().contains("routePrefix"));
-    deploy(&rig, &http, &[azure, (name, "v2")]).await.unwrap();
+    assert!(deploy(&rig, &http, &[(name, "devices")]).await.unwrap_err().contains("routePrefix"));
+    deploy(&rig, &http, &[(name, "v2")]).await.unwrap();
     status_with(&rig, "url", "/apps/app/v2/f").await;
 }
 

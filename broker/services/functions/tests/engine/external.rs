@@ -24,7 +24,7 @@ async fn deploy(rig: &Rig, queue: &str, connection: &str) -> TcpListener {
         { "type": "queue", "direction": "out", "name": "out", "queueName": queue, "connection": connection },
     ] }]);
     let settings = BTreeMap::from([("Store".to_owned(), text)]);
-    rig.services[0].deploy_with("app", rig.archive(&functions, &json!({})), settings).await.unwrap();
+    rig.services[0].deploy("app", rig.archive(&functions, &json!({})), settings).await.unwrap();
     listener
 }
 
@@ -41,13 +41,11 @@ pub async fn status_with(rig: &Rig, field: &str, part: &str) -> Json {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deployment_names_what_is_wrong() {
-    for (level, queue, connection, expected) in [
-        (2, "jobs", "Store", "bindings of type queue need feature level 3"),
-        (3, "jobs", "Other", "output out (queue): the app setting Other is missing"),
-        (3, "a/b", "Store", "output out (queue): \"a/b\" is not a valid queue name"),
+    for (queue, connection, expected) in [
+        ("jobs", "Other", "output out (queue): the app setting Other is missing"),
+        ("a/b", "Store", "output out (queue): \"a/b\" is not a valid queue name"),
     ] {
         let rig = rig();
-        rig.world.hub.raise_level(level);
         let _listener = deploy(&rig, queue, connection).await;
         let status = status_with(&rig, "state", "").await;
         assert!(status["reason"].as_str().unwrap().starts_with(expected), "{status}");
@@ -65,14 +63,16 @@ async fn an_upgrade_does_not_start_the_queue_trigger_of_an_old_app() {
     ]);
     rig.deploy_before("app", &functions, &json!({})).await;
     let status = rig.services[0].status("app").await.unwrap();
-    assert!(status["functions"][0]["reason"].as_str().unwrap().ends_with("deploy it again"), "{status}");
+    assert!(
+        status["functions"][0]["reason"].as_str().unwrap().ends_with("deploy it again with --force"),
+        "{status}"
+    );
     assert_eq!(status["functions"][1]["state"], "enabled");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_output_waits_during_an_outage_and_during_the_pause_after_a_restore() {
     let rig = rig();
-    rig.world.hub.raise_level(3);
     let listener = deploy(&rig, "jobs", "Store").await;
     let closing = tokio::spawn(async move { while listener.accept().await.is_ok() {} });
     rig.world.send("pump", "1");

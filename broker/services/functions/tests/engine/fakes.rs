@@ -365,6 +365,11 @@ pub struct Rig {
     _scratch: tempfile::TempDir,
 }
 
+/// The marks of a version with the classic rules.
+pub fn classic() -> Json {
+    json!({ "isJudged": true, "isHeld": true, "hasExternalBindings": true })
+}
+
 /// Short waits: tests wait for conditions, and nobody for seconds.
 pub fn options(scratch: &std::path::Path) -> FunctionsOptions {
     FunctionsOptions {
@@ -422,11 +427,22 @@ impl Rig {
 
     pub async fn deploy_with(&self, app: &str, functions: Json, host: Json) -> u64 {
         let archive = self.archive(&functions, &host);
-        self.services[0].deploy(app, archive).await.unwrap()
+        self.services[0].deploy(app, archive, Default::default()).await.unwrap()
     }
 
     /// An app as release 0.1.0 has stored it, which validated no binding.
     pub async fn deploy_before(&self, app: &str, functions: &Json, host: &Json) {
+        self.store_old(app, functions, json!({ "host": host }), &[]).await;
+    }
+
+    /// An app as an earlier release has stored it, with these fields in its metadata, and without private or reserved groups.
+    pub async fn write_old(
+        &self,
+        app: &str,
+        functions: &Json,
+        mut metadata: Json,
+        settings: &[(&str, &str)],
+    ) {
         let later = json!([{ "name": "later", "bindings": [{ "type": "httpTrigger", "name": "r" }] }]);
         self.deploy(app, later).await;
         let blob = |value: Bytes| {
@@ -445,12 +461,20 @@ impl Rig {
         let setting = node.setting(&name);
         let mut manifest: Json = serde_json::from_slice(&setting.value).unwrap();
         let version = &mut manifest["versions"][0];
-        version["archive"] = blob(self.archive(functions, host));
-        version["metadata"] = blob(json!({ "host": host, "functions": functions }).to_string().into());
+        let host = metadata.get("host").cloned().unwrap_or_else(|| json!({}));
+        version["archive"] = blob(self.archive(functions, &host));
+        (metadata["host"], metadata["functions"]) = (host, functions.clone());
+        version["metadata"] = blob(metadata.to_string().into());
+        manifest["settings"] = json!(super::deployments::settings(settings));
         node.devices().put_setting(&name, manifest.to_string().into(), setting.version).await.unwrap();
-        let count = functions.as_array().unwrap().len();
-        let is_it = |found: &Json| found["name"] == app && found["functions"] == count;
-        self.world.until(|| self.services[0].list()["apps"].as_array().unwrap().iter().any(is_it)).await;
+    }
+
+    /// Like [`Rig::write_old`], and waits until the first node hosts the app.
+    pub async fn store_old(&self, app: &str, functions: &Json, metadata: Json, settings: &[(&str, &str)]) {
+        self.write_old(app, functions, metadata, settings).await;
+        while self.hosted_status(0, app).await["functions"][0]["name"] != functions[0]["name"] {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// The status of an app, once the service at this index hosts the app. An earlier status lists no functions.

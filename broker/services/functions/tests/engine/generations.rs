@@ -60,7 +60,10 @@ async fn a_deployment_neither_waits_for_a_timer_nor_repeats_it() {
     let rig = Rig::new(1, 1, handler);
     rig.deploy("app", json!([reader(false), timer()])).await;
     rig.world.until(|| calls_of(&rig, "tick") == 1).await;
-    rig.deploy("app", json!([reader(true), timer()])).await;
+    // With `runOnStartup`, the second deployment would have a run of its own.
+    let mut second = timer();
+    second["bindings"][0]["runOnStartup"] = false.into();
+    rig.deploy("app", json!([reader(true), second])).await;
     while !reaches_second_version(&rig, "d").await {}
     drop(release);
     let row = || serde_json::from_slice::<Json>(&rig.world.document("fn/t/app/tick", 0)).unwrap();

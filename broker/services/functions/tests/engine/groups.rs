@@ -2,24 +2,26 @@
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{Hub, HubError};
-use fleetline_types::{MemberId, NodeId, Offset, PartitionId};
+use fleetline_types::{MemberId, Offset, PartitionId};
 use serde_json::{Value as Json, json};
 
 use super::external::status_with;
-use super::fakes::{Rig, bodies, handler, outputs};
+use super::fakes::{Rig, bodies, classic, handler, outputs};
 
 const P: PartitionId = PartitionId(0);
 
-fn rig(level: u32) -> Rig {
-    let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
-    set_levels(&rig, level, level);
-    rig
+fn rig() -> Rig {
+    Rig::new(1, 1, handler(|_, _| outputs(&[])))
 }
 
-/// The feature level of the cluster, and the highest one that some other node knows.
-fn set_levels(rig: &Rig, cluster: u32, other_node: u32) {
-    let mut release = rig.world.hub.release.lock();
-    (release.level, release.known) = (cluster, vec![(NodeId(2), other_node)]);
+/// A hub with the record `1`, which a group has processed in its epoch 1.
+async fn rig_with_checkpoint(group: &str) -> Rig {
+    let rig = rig();
+    rig.world.send("d", "1");
+    let hub = rig.world.node(1);
+    hub.claim(P, group, MemberId(7), 1).await.unwrap();
+    hub.checkpoint(P, group, 1, Offset(1)).await.unwrap();
+    rig
 }
 
 pub fn app(functions: &[&str], group: &str) -> Json {
@@ -55,7 +57,7 @@ pub async fn got(rig: &Rig, function: &str, last: &str) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_function_gets_every_record() {
     for group in ["$Default", "alarms", &"x".repeat(256)] {
-        let rig = rig(3);
+        let rig = rig();
         rig.deploy("one", app(&["a"], group)).await;
         rig.world.send("d", "1");
         assert_eq!(got(&rig, "a", "1").await, ["1"]);
@@ -76,7 +78,7 @@ async fn every_function_gets_every_record() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_app_inherits_nothing_from_an_incomplete_deletion() {
     for (named, prefix, suffix) in [("", "$fn-one-", ""), ("$Default", "$fn-one/", "/$Default")] {
-        let rig = rig(3);
+        let rig = rig();
         rig.deploy("one", app(&["a", "b"], named)).await;
         rig.world.send("d", "1");
         for function in ["a", "b"] {
@@ -86,7 +88,8 @@ async fn a_new_app_inherits_nothing_from_an_incomplete_deletion() {
         *rig.world.hub.asks.failing.lock() = Some(HubError::Invalid("made to fail".into()));
         rig.services[0].delete("one").await.unwrap();
         let archive = rig.archive(&app(&["a"], named), &json!({}));
-        let refused = rig.services[0].deploy("one", archive).await.unwrap_err().to_string();
+        let refused =
+            rig.services[0].deploy("one", archive, Default::default()).await.unwrap_err().to_string();
         assert!(refused.contains("the deleted app one"), "{refused}");
 
         *rig.world.hub.asks.failing.lock() = None;
@@ -103,7 +106,7 @@ async fn a_new_app_inherits_nothing_from_an_incomplete_deletion() {
 /// Only an earlier version of the other app has the function `c`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_spares_an_app_with_a_similar_name() {
-    let rig = rig(3);
+    let rig = rig();
     rig.world.send("d", "1");
     let all = [
         ("a-b", "c", "", "$fn-a-b-c"),
@@ -111,7 +114,11 @@ async fn a_deletion_spares_an_app_with_a_similar_name() {
         ("a", "b-e", "", "$fn-a-b-e"),
     ];
     for (name, function, named, group) in all {
-        rig.deploy(name, app(&[function], named)).await;
+        if name == "a" {
+            rig.store_old(name, &app(&[function], named), classic(), &[]).await;
+        } else {
+            rig.deploy(name, app(&[function], named)).await;
+        }
         rig.until_processed(group, 1).await;
     }
     rig.services[0].delete("a").await.unwrap();
@@ -121,7 +128,7 @@ async fn a_deletion_spares_an_app_with_a_similar_name() {
 /// The damaged version is not active, so no node hosts its function.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_spares_a_similar_app_whose_metadata_is_damaged() {
-    let rig = rig(3);
+    let rig = rig();
     rig.world.send("d", "1");
     let all = [("a-b", "c", "$fn-a-b-c"), ("a-b", "d", "$fn-a-b-d"), ("a", "e", "$fn-a-e")];
     for (name, function, group) in all {
@@ -135,11 +142,10 @@ async fn a_deletion_spares_a_similar_app_whose_metadata_is_damaged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_new_function_with_a_dash_starts_in_a_private_group() {
-    let rig = rig(3);
-    rig.deploy("a", app(&["b-c"], "")).await;
+    let rig = rig();
+    rig.store_old("a", &app(&["b-c"], ""), classic(), &[]).await;
     rig.world.send("d", "1");
     rig.until_processed("$fn-a-b-c", 1).await;
-    rig.world.hub.raise_level(4);
     rig.deploy("a", app(&["b-c", "b-d"], "")).await;
     rig.until_processed("$fn-a/b-d/$fn-a-b-d", 1).await;
     rig.world.send("d", "2");
@@ -150,13 +156,14 @@ async fn only_a_new_function_with_a_dash_starts_in_a_private_group() {
 /// The group of `b-own` has its own checkpoint, that of `b-c` has another app's, and that of `b-new` has none.
 #[tokio::test(flavor = "multi_thread")]
 async fn with_damaged_metadata_a_function_keeps_only_a_group_that_may_be_its_own() {
-    let rig = rig(3);
+    let rig = rig();
     rig.world.send("d", "1");
-    for (name, function) in [("a", "b-own"), ("a", "e"), ("a-b", "c"), ("a-b", "d")] {
+    rig.store_old("a", &app(&["b-own"], ""), classic(), &[]).await;
+    rig.until_processed("$fn-a-b-own", 1).await;
+    for (name, function) in [("a", "e"), ("a-b", "c"), ("a-b", "d")] {
         rig.deploy(name, app(&[function], "")).await;
         rig.until_processed(&format!("$fn-{name}-{function}"), 1).await;
     }
-    rig.world.hub.raise_level(4);
     damage_first_version(&rig, "a").await;
     rig.deploy("a", app(&["b-own", "b-c", "b-new"], "")).await;
     let manifest: Json = serde_json::from_slice(&rig.views[0].setting("function-app/a").value).unwrap();
@@ -170,7 +177,7 @@ async fn with_damaged_metadata_a_function_keeps_only_a_group_that_may_be_its_own
 /// Programs that watch the lag of a named group still find it, also after a rename. A private group goes with its app.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_user_of_a_name_keeps_it() {
-    let rig = rig(3);
+    let rig = rig();
     rig.deploy("one", app(&["a"], "alarms")).await;
     rig.deploy("two", app(&["b"], "alarms")).await;
     rig.world.send("d", "1");
@@ -185,54 +192,36 @@ async fn the_only_user_of_a_name_keeps_it() {
     assert_eq!(got(&rig, "renamed", "2").await, ["2"]);
 }
 
-/// The function stays in the old group until the level rises. Then it goes on where it was, and the old owner is fenced.
+/// The function goes on where it was, and the old owner is fenced.
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpoints_carry_over() {
-    let rig = rig(2);
-    rig.deploy("one", app(&["a"], "$Default")).await;
-    rig.world.send("d", "1");
-    rig.until_processed("$Default", 1).await;
-    let hub = rig.world.node(1);
-    let old = hub.checkpoint_read(P, "$Default").await.unwrap();
-    set_levels(&rig, 3, 3);
-    rig.deploy_with("one", app(&["a"], "$Default"), json!({ "n": 2 })).await;
-    rig.until_processed("$fn-one/a/$Default", 1).await;
+    let rig = rig_with_checkpoint("$Default").await;
+    rig.store_old("one", &app(&["a"], "$Default"), classic(), &[]).await;
     rig.world.send("d", "2");
-    assert_eq!(got(&rig, "a", "2").await, ["1", "2"]);
-    let late = hub.checkpoint(P, "$Default", old.epoch, Offset(2)).await;
+    rig.until_processed("$fn-one/a/$Default", 1).await;
+    assert_eq!(got(&rig, "a", "2").await, ["2"]);
+    let late = rig.world.node(1).checkpoint(P, "$Default", 1, Offset(2)).await;
     assert!(matches!(late, Err(HubError::Fenced { .. })), "{late:?}");
-
-    // A node that starts with an old view of the level doesn't go back to the old group.
-    set_levels(&rig, 2, 2);
-    rig.services[0].set_settings("one", [("A".to_owned(), "b".to_owned())].into()).await.unwrap();
-    rig.world.until(|| epoch(&rig, "$Default") > old.epoch + 1).await;
-    rig.world.send("d", "3");
-    assert_eq!(got(&rig, "a", "3").await, ["1", "2", "3"]);
     assert_eq!(rig.world.checkpoint(0, "$Default"), Some(1));
 }
 
-/// Functions that share a group part as soon as all nodes are upgraded, and not before.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shared_group_is_split_after_a_rolling_upgrade() {
-    let rig = rig(2);
-    rig.deploy("one", app(&["a", "b"], "alarms")).await;
-    rig.world.send("d", "1");
-    rig.until_processed("alarms", 1).await;
-    assert_eq!(rig.world.node(1).group_list(P).await.unwrap(), ["alarms"]);
-    set_levels(&rig, 2, 3);
-    rig.until_processed("$fn-one/a/alarms", 1).await;
-    rig.until_processed("$fn-one/b/alarms", 1).await;
+async fn a_shared_group_of_a_stored_app_is_split() {
+    let rig = rig_with_checkpoint("alarms").await;
+    rig.store_old("one", &app(&["a", "b"], "alarms"), classic(), &[]).await;
     rig.world.send("d", "2");
-    let all = [got(&rig, "a", "2").await, got(&rig, "b", "2").await].concat();
-    assert_eq!(all.iter().filter(|body| *body == "1").count(), 1, "{all:?}");
+    for function in ["a", "b"] {
+        rig.until_processed(&format!("$fn-one/{function}/alarms"), 1).await;
+        assert_eq!(got(&rig, function, "2").await, ["2"]);
+    }
 }
 
 /// Dashes can make the generated group names of two functions equal.
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_names_that_collide() {
-    let rig = rig(3);
+    let rig = rig();
     rig.deploy("a-b", app(&["c"], "")).await;
-    rig.deploy("a", app(&["b-c"], "")).await;
+    rig.store_old("a", &app(&["b-c"], ""), classic(), &[]).await;
     for group in ["$fn-a-b/c/$fn-a-b-c", "$fn-a/b-c/$fn-a-b-c"] {
         rig.world.until(|| rig.world.checkpoint(0, group).is_some()).await;
     }
@@ -244,8 +233,7 @@ async fn generated_names_that_collide() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_function_does_not_inherit_a_colliding_generated_name() {
     for function_of_next_version in ["c", "other"] {
-        let rig = rig(4);
-        rig.world.hub.raise_level(4);
+        let rig = rig();
         rig.deploy("a-b", app(&["c"], "")).await;
         rig.world.send("d", "1");
         rig.until_processed("$fn-a-b-c", 1).await;
@@ -267,7 +255,7 @@ async fn a_new_function_does_not_inherit_a_colliding_generated_name() {
 /// Only an earlier version of the other app names the group, so no node hosts its function.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_spares_a_group_that_another_app_has_named() {
-    let rig = rig(3);
+    let rig = rig();
     rig.world.send("d", "1");
     for (name, function, named, group) in [
         ("other", "a", "$fn-one-x", "$fn-one-x"),
@@ -283,7 +271,7 @@ async fn a_deletion_spares_a_group_that_another_app_has_named() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_claim_is_reported() {
-    let rig = rig(3);
+    let rig = rig();
     let hub = rig.world.node(1);
     for number in 0..1000 {
         hub.claim(P, &format!("pod-{number}"), MemberId(1), 1).await.unwrap();
@@ -294,7 +282,7 @@ async fn a_refused_claim_is_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missed_records_are_reported() {
-    let rig = rig(3);
+    let rig = rig();
     for body in ["0", "1", "2", "3"] {
         rig.world.send("d", body);
     }

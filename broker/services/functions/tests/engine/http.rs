@@ -96,7 +96,7 @@ impl Web {
                 }
                 let service = service.clone();
                 let peer = peer.clone();
-                async move { Ok::<_, std::convert::Infallible>(service.answer(request, peer).await) }
+                async move { Ok::<_, std::convert::Infallible>(service.http.clone().answer(request, peer).await) }
             });
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(server), answer)
@@ -305,7 +305,7 @@ async fn who_may_call_what() {
 #[tokio::test(flavor = "multi_thread")]
 async fn claims() {
     let (empty, web) = rig(handler(|_, _| outputs(&[]))).await;
-    let claims = |web: &Web, path: &str| web.service.claims(&Method::GET, path);
+    let claims = |web: &Web, path: &str| web.service.http.claims(&Method::GET, path);
     assert!(claims(&web, "/functions/apps") && claims(&web, "/apps/app/api/x"));
     assert!(!claims(&web, "/api/hello"));
     drop(empty);
@@ -319,7 +319,7 @@ async fn claims() {
         assert!(!claims(&web, path), "{path}");
     }
     // Under a host of its own, an app has all its routes; the hub's names stay the hub's, whatever an app is called.
-    let owns = |host: &str, path: &str| web.service.owns(host, path);
+    let owns = |host: &str, path: &str| web.service.http.owns(host, path);
     for path in ["/api/health", "/api/hubs", "/api/v1/orders", "/runtime/webhooks/eventgrid"] {
         assert!(
             owns("App.hub.example:443", path) && !owns(HOST, path) && !owns("other.hub.example", path),
@@ -339,15 +339,18 @@ async fn paths_of_the_hub() {
     let prefixed = |prefix: &str| json!({ "extensions": { "http": { "routePrefix": prefix } } });
     for word in RESERVED {
         for prefix in [word.to_owned(), format!("/{}/v1/", word.to_uppercase())] {
-            let refused = rig.services[0].deploy("app", rig.archive(&functions(), &prefixed(&prefix))).await;
+            let refused = rig.services[0]
+                .deploy("app", rig.archive(&functions(), &prefixed(&prefix)), Default::default())
+                .await;
             let text = refused.unwrap_err().to_string();
             assert!(text.contains("routePrefix") && text.contains("path of the hub itself"), "{text}");
         }
     }
     rig.deploy_with("app", functions(), prefixed("v1")).await;
     rig.deploy_before("hub", &functions(), &prefixed("devices")).await;
-    let owns =
-        |host: &str, path: &str| web.service.owns(host, path) || web.service.claims(&Method::GET, path);
+    let owns = |host: &str, path: &str| {
+        web.service.http.owns(host, path) || web.service.http.claims(&Method::GET, path)
+    };
     assert!(owns(HOST, "/v1/hello/anna"));
     for word in RESERVED.iter().filter(|word| !["apps", "functions", "runtime"].contains(*word)) {
         assert!(!owns(HOST, &format!("/{word}/hello/anna")), "{word}");
@@ -399,7 +402,9 @@ async fn pages_are_apart_from_the_console() {
         let page = web.call("GET", target, &own, "").await;
         assert!(page.status == 200 && !is_apart(&page), "{:?}", page.headers);
     }
-    assert!(web.service.owns("app.hub.example", "/console/") && !web.service.owns(HOST, "/console/"));
+    assert!(
+        web.service.http.owns("app.hub.example", "/console/") && !web.service.http.owns(HOST, "/console/")
+    );
     rig.world.hub.set(|settings| settings.access.trusted_apps = vec!["app".into()]);
     assert!(!is_apart(&web.call("GET", target, &[worker], "").await));
 }
@@ -525,7 +530,7 @@ async fn bodies_have_a_total() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_manual_has_all_routes() {
     let (rig, web) = deployed(handler(|_, _| outputs(&[]))).await;
-    let routes = rig.services[0].routes();
+    let routes = rig.services[0].http.routes();
     for route in
         routes.iter().filter(|route| route.path.contains("/functions/") && !route.path.starts_with("/apps/"))
     {
@@ -650,8 +655,7 @@ async fn management() {
     assert_eq!(web.manage("POST", "/functions/apps/app/rollback", "").await.status, 404);
     assert_eq!(web.manage("POST", "/functions/apps/app/rollback", r#"{"version":2}"#).await.status, 200);
     assert_eq!(web.manage("PUT", "/functions/apps/app/settings", r#"{"A":"b"}"#).await.status, 204);
-    // The app was created below feature level 4.
-    let listed = json!({ "A": "b", "FLEETLINE_COMPATIBILITY": "inherited" });
+    let listed = json!({ "A": "b" });
     assert_eq!(web.manage("GET", "/functions/apps/app/settings", "").await.json(), listed);
     assert_eq!(web.manage("PUT", "/functions/apps/app/settings", "[1]").await.status, 400);
     let drawn =

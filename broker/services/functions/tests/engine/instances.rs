@@ -44,7 +44,7 @@ async fn a_name_is_not_used_again_until_its_instances_are_purged() {
     rig.services[0].delete("one").await.unwrap();
 
     let archive = rig.archive(&app(&["a"], ""), &json!({}));
-    let refused = rig.services[0].deploy("one", archive).await.unwrap_err().to_string();
+    let refused = rig.services[0].deploy("one", archive, Default::default()).await.unwrap_err().to_string();
     assert!(refused.contains("the deleted app one"), "{refused}");
     purges.is_available.store(true, Ordering::SeqCst);
     assert_eq!(rig.deploy("one", app(&["a"], "")).await, 1);

@@ -21,7 +21,6 @@ async fn deployed() -> (Rig, Vec<PartitionId>) {
         Box::pin(async move { if hangs { std::future::pending().await } else { outputs(&[]) } })
     });
     let rig = Rig::new(2, 1, hanging);
-    rig.world.hub.raise_level(3);
     let retention = StreamRetention { time_ms: Some(2 * HOUR_MS), ..StreamRetention::default() };
     let stream = named_streams::create(rig.world.node(1).as_ref(), "orders", 2, retention).await.unwrap();
     let trigger =

@@ -3,11 +3,11 @@
 
 mod apps;
 mod checkpoints;
-mod compatibility;
 mod dead_letters;
 mod deployments;
 mod external;
 mod fakes;
+mod former_rules;
 mod generations;
 mod groups;
 mod http;

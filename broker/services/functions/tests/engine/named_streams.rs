@@ -11,7 +11,7 @@ use fleetline_worker::{Invocation, Value};
 use serde_json::{Value as Json, json};
 
 use super::external::status_with;
-use super::fakes::{Rig, bodies, handler, outputs, throws};
+use super::fakes::{Rig, bodies, classic, handler, outputs, throws};
 
 /// Each function passes its record on with its own name in front, and fails for the record `bad`.
 fn rig() -> Rig {
@@ -19,9 +19,7 @@ fn rig() -> Rig {
         body if body.contains("bad") => throws("can't be"),
         body => outputs(&[("out", json!(format!("{function}:{body}")))]),
     });
-    let rig = Rig::new(1, 2, forward);
-    rig.world.hub.raise_level(3);
-    rig
+    Rig::new(1, 2, forward)
 }
 
 fn function(name: &str, from: &str, to: &str) -> Json {
@@ -115,7 +113,6 @@ async fn a_deleted_stream_is_reported_and_its_successor_is_read_from_the_start()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_was_created_again_while_the_function_was_stopped_is_read_from_the_start() {
     let rig = rig();
-    rig.world.hub.raise_level(4);
     let (input, output) = (create(&rig, "input", 1).await, create(&rig, "output", 1).await);
     send(&rig, &input, 0, "before the deployment");
     let host = json!({ "extensions": { "eventHubs": { "initialOffsetOptions": { "type": "fromEnd" } } } });
@@ -167,7 +164,6 @@ async fn a_service_bus_trigger_reads_the_stream_of_its_queue_and_delivers_a_mess
         if metadata(call, "DeliveryCount") == 1 { throws("not yet") } else { outputs(&[]) }
     };
     let rig = Rig::new(1, 1, handler(fails_once));
-    rig.world.hub.raise_level(4);
     let partition = create(&rig, "orders", 1).await.partition(0).unwrap();
     let properties = vec![Property { name: "kind".into(), value: "rush".into() }];
     rig.world
@@ -189,14 +185,12 @@ async fn a_service_bus_trigger_reads_the_stream_of_its_queue_and_delivers_a_mess
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_bus_trigger_needs_a_deployment_after_the_upgrade_and_a_stream_that_a_setting_can_name() {
     let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
-    rig.world.hub.raise_level(3);
     let stream = create(&rig, "imported", 1).await;
     ["one", "two"].into_iter().for_each(|body| send(&rig, &stream, 0, body));
     let functions =
         service_bus(json!({ "topicName": "alarms", "subscriptionName": "all", "isBatched": true }));
-    rig.deploy("app", functions.clone()).await;
-    status_with(&rig, "lastError", "feature level 4").await;
-    rig.world.hub.raise_level(5);
+    rig.store_old("app", &functions, classic(), &[]).await;
+    status_with(&rig, "lastError", "deploy it again").await;
     rig.deploy("app", functions).await;
     status_with(&rig, "lastError", "\"alarms\", which doesn't exist").await;
     let settings = BTreeMap::from([("AzureWebJobs.f.Stream".to_owned(), "imported".to_owned())]);

@@ -23,7 +23,6 @@ pub fn rig() -> Rig {
     let mut rig = Rig::new(2, 1, handler(|_, _| outputs(&[])));
     rig.stop_hosting(2);
     rig.world.hub.link(1, 2, false);
-    rig.world.hub.raise_level(4);
     rig
 }
 
@@ -33,7 +32,7 @@ pub fn http_app() -> Json {
 
 pub fn deploy_slowly(rig: &Rig, name: &'static str, functions: &Json) -> Deployment {
     let (service, archive) = (Arc::clone(&rig.services[1]), rig.archive(functions, &json!({})));
-    tokio::spawn(async move { service.deploy(name, archive).await })
+    tokio::spawn(async move { service.deploy(name, archive, Default::default()).await })
 }
 
 /// The deployment freezes before its first write, until the sender is dropped.
@@ -179,7 +178,7 @@ async fn a_frozen_clean_up_spares_the_state_of_functions_that_have_returned() {
     for _ in 2..=5 {
         rig.deploy("one", http_app()).await;
     }
-    rig.services[1].deploy("one", rig.archive(&http_app(), &json!({}))).await.unwrap();
+    rig.services[1].deploy("one", rig.archive(&http_app(), &json!({})), Default::default()).await.unwrap();
     let frozen = rig.world.hub.asks.hold(Fate::done());
     rig.world.until(|| !rig.world.hub.asks.is_scripted()).await;
 
@@ -194,7 +193,10 @@ async fn a_frozen_clean_up_spares_the_state_of_functions_that_have_returned() {
 async fn replace_app_unnoticed(named: &str, group: &str) -> Rig {
     let rig = rig();
     rig.world.send("d", "1");
-    rig.services[1].deploy("one", rig.archive(&app(&["a"], named), &json!({}))).await.unwrap();
+    rig.services[1]
+        .deploy("one", rig.archive(&app(&["a"], named), &json!({})), Default::default())
+        .await
+        .unwrap();
     rig.until_processed(group, 1).await;
     rig.views[0].fall_behind();
     rig.services[1].delete("one").await.unwrap();
@@ -234,7 +236,6 @@ async fn a_new_app_does_not_read_the_state_of_a_late_commit() {
     let keep = handler(|_, _| outputs(&[("$state", json!({ "key": "eA==" }))]));
     let rig = Rig::with(1, 1, "wasm", keep, |options| options);
     let (world, asks) = (&rig.world, &rig.world.hub.asks);
-    world.hub.raise_level(4);
     rig.deploy("one", app(&["a"], "alarms")).await;
     world.until(|| world.checkpoint(0, "alarms").is_some()).await;
     asks.next(Fate::stray());
@@ -256,14 +257,10 @@ async fn a_new_app_does_not_read_the_state_of_a_late_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_app_gets_no_incarnation_before_level_4() {
+async fn a_later_version_gets_no_incarnation() {
     let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
-    rig.world.hub.raise_level(3);
-    rig.deploy("one", http_app()).await;
-    rig.services[0].delete("one").await.unwrap();
     rig.deploy("one", http_app()).await;
     // An incarnation that came with a later version would hide the app's own state.
-    rig.world.hub.raise_level(4);
     rig.deploy("one", http_app()).await;
     let manifest: Json = serde_json::from_slice(&rig.views[0].setting("function-app/one").value).unwrap();
     assert_eq!(manifest.get("incarnation"), None);

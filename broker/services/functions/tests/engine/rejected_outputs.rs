@@ -27,9 +27,8 @@ struct Hub {
 
 impl Hub {
     /// The function sends each record's body as a command to the valve, which is in `partition`. It also appends one record.
-    fn new(level: u32, partition: u32) -> Hub {
+    fn new(partition: u32) -> Hub {
         let rig = Rig::new(1, 2, handler(|_, _| throws("no handler")));
-        rig.world.hub.raise_level(level);
         let valve = rig.world.device_in(partition, 1);
         let target = valve.clone();
         *rig.workers.handler.lock() = handler(move |_, invocation| {
@@ -142,7 +141,7 @@ fn texts(numbers: std::ops::Range<usize>) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backlog_of_commands_arrives_whole_and_in_order() {
     for (cardinality, partition) in [("one", 0), ("one", 1), ("many", 0), ("many", 1)] {
-        let hub = Hub::new(5, partition);
+        let hub = Hub::new(partition);
         let epoch = hub.connect();
         let end = hub.send(0..90);
         hub.deploy(cardinality).await;
@@ -157,7 +156,7 @@ async fn a_backlog_of_commands_arrives_whole_and_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_function_that_stops_while_it_waits_sends_each_command_once() {
-    let hub = Hub::new(5, 0);
+    let hub = Hub::new(0);
     let epoch = hub.connect();
     let end = hub.send(0..60);
     hub.deploy("one").await;
@@ -173,7 +172,7 @@ async fn a_function_that_stops_while_it_waits_sends_each_command_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_for_an_absent_device_are_resent_without_the_function() {
     for (cardinality, partition) in [("one", 0), ("one", 1), ("many", 0), ("many", 1)] {
-        let hub = Hub::new(5, partition);
+        let hub = Hub::new(partition);
         hub.rig.world.create_device(&hub.valve);
         hub.send(0..55);
         hub.deploy(cardinality).await;
@@ -201,7 +200,7 @@ async fn the_commands_for_an_absent_device_are_resent_without_the_function() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stuck_device_is_waited_for_once() {
     for partition in [0, 1] {
-        let hub = Hub::new(5, partition);
+        let hub = Hub::new(partition);
         let (epoch, world) = (hub.connect(), &hub.rig.world);
         hub.send(0..51);
         hub.deploy("one").await;
@@ -224,7 +223,7 @@ async fn a_stuck_device_is_waited_for_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_has_fallen_far_behind_is_not_waited_for() {
-    let hub = Hub::new(5, 0);
+    let hub = Hub::new(0);
     let (epoch, world) = (hub.connect(), &hub.rig.world);
     hub.send(0..50);
     hub.deploy("one").await;
@@ -242,7 +241,7 @@ async fn a_device_that_has_fallen_far_behind_is_not_waited_for() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_is_always_too_slow_delays_its_partition_only_so_far() {
-    let hub = Hub::new(5, 0);
+    let hub = Hub::new(0);
     let (epoch, world) = (hub.connect(), &hub.rig.world);
     hub.send(0..54);
     hub.deploy("one").await;
@@ -264,7 +263,7 @@ async fn a_device_that_is_always_too_slow_delays_its_partition_only_so_far() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_twin_patch_for_an_unknown_device_is_kept_until_the_device_exists() {
     for partition in [0, 1] {
-        let hub = Hub::new(5, partition);
+        let hub = Hub::new(partition);
         hub.answer_with("twins", json!({ "deviceId": hub.valve, "tags": { "open": true } }));
         let end = hub.send(0..1);
         hub.deploy("one").await;
@@ -284,30 +283,29 @@ async fn a_twin_patch_for_an_unknown_device_is_kept_until_the_device_exists() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_record_is_kept_if_its_output_cannot_be() {
-    // Release 0.4.0 can't resend an output, and a large output doesn't fit into a dead letter.
-    for (level, body) in [(4, "small".to_owned()), (5, "x".repeat(60_000))] {
-        let hub = Hub::new(level, 0);
-        hub.answer_with("commands", json!({ "deviceId": hub.valve, "body": body }));
-        hub.send(7..8);
-        hub.deploy("one").await;
-        hub.rig.until_processed(GROUP, 2).await;
-        hub.resend().await;
-        while !hub.letters().await[0]["nextAttemptTime"].is_null() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        let letters = hub.letters().await;
-        assert_eq!((letters.len(), &letters[0]["message"]["body"]), (1, &json!(7)));
-        assert!(letters[0]["reason"].as_str().unwrap().contains("is not registered"), "{letters:?}");
-        hub.rig.world.create_device(&hub.valve);
-        hub.resend().await;
-        hub.until_no_letters().await;
-        assert_eq!((hub.queued(), hub.rig.workers.calls()), (vec![body], 3));
+    // A large output doesn't fit into a dead letter.
+    let body = "x".repeat(60_000);
+    let hub = Hub::new(0);
+    hub.answer_with("commands", json!({ "deviceId": hub.valve, "body": body }));
+    hub.send(7..8);
+    hub.deploy("one").await;
+    hub.rig.until_processed(GROUP, 2).await;
+    hub.resend().await;
+    while !hub.letters().await[0]["nextAttemptTime"].is_null() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
+    let letters = hub.letters().await;
+    assert_eq!((letters.len(), &letters[0]["message"]["body"]), (1, &json!(7)));
+    assert!(letters[0]["reason"].as_str().unwrap().contains("is not registered"), "{letters:?}");
+    hub.rig.world.create_device(&hub.valve);
+    hub.resend().await;
+    hub.until_no_letters().await;
+    assert_eq!((hub.queued(), hub.rig.workers.calls()), (vec![body], 3));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_finished_command_does_not_wait_for_the_retries_of_a_later_record() {
-    let hub = Hub::new(5, 0);
+    let hub = Hub::new(0);
     hub.rig.world.create_device(&hub.valve);
     let end = hub.send(0..2);
     hub.rig.world.send(&hub.rig.world.device_in(0, 2), "\"bad\"");
@@ -318,14 +316,14 @@ async fn a_finished_command_does_not_wait_for_the_retries_of_a_later_record() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_http_caller_waits_for_a_device_or_gets_an_error() {
-    let hub = Hub::new(5, 0);
+    let hub = Hub::new(0);
     let commands =
         texts(0..90).into_iter().map(|body| json!({ "deviceId": hub.valve, "body": body })).collect();
     hub.answer_with("commands", commands);
     hub.deploy_with(json!({ "type": "httpTrigger", "name": "r", "authLevel": "anonymous" }), Json::Null)
         .await;
     let call = || {
-        let mount = hub.rig.services[0].clone();
+        let mount = hub.rig.services[0].http.clone();
         tokio::spawn(async move { request(mount, "GET", "/apps/app/api/f", &Json::Null).await.0 })
     };
     status_with(&hub.rig, "name", "f").await;
@@ -339,7 +337,7 @@ async fn an_http_caller_waits_for_a_device_or_gets_an_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rejected_output_of_a_timer_is_reported_and_not_retried() {
-    let hub = Hub::new(5, 0);
+    let hub = Hub::new(0);
     hub.answer_with("commands", json!({ "deviceId": hub.valve, "body": "tick" }));
     let timer =
         json!({ "type": "timerTrigger", "name": "t", "schedule": "0 0 0 1 1 *", "runOnStartup": true });

@@ -5,7 +5,7 @@ use fleetline_hub::memory::Fate;
 use serde_json::{Value as Json, json};
 use tokio::sync::oneshot::Sender;
 
-use super::fakes::{Rig, handler, outputs};
+use super::fakes::{Rig, classic, handler, outputs};
 use super::groups::{app, damage_first_version, got};
 use super::races::{Deployment, deploy_slowly, http_app, rig};
 
@@ -74,17 +74,19 @@ async fn an_app_keeps_its_name_after_a_crash_and_releases_it_when_it_is_deleted(
     assert_eq!(reservations(&rig), 0);
 }
 
-/// No node hosts the apps, so the group has no checkpoints. Release 0.3.0 stored its apps at level 3.
+/// No node hosts the apps, so the group has no checkpoints. Release 0.3.0 reserved no names.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_stays_with_a_version_that_a_rollback_can_activate() {
-    for level in [3, 4] {
+    for is_reserved in [false, true] {
         let mut rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
         rig.stop_hosting(1);
-        rig.world.hub.raise_level(level);
-        rig.deploy("one", app(&["a"], "alarms")).await;
+        if is_reserved {
+            rig.deploy("one", app(&["a"], "alarms")).await;
+        } else {
+            rig.write_old("one", &app(&["a"], "alarms"), classic(), &[]).await;
+        }
         rig.deploy("one", http_app()).await;
-        assert_eq!(reservations(&rig), usize::from(level == 4));
-        rig.world.hub.raise_level(4);
+        assert_eq!(reservations(&rig), usize::from(is_reserved));
         rig.deploy("two", app(&["b"], "alarms")).await;
         assert_eq!(private_groups(&rig, "two"), json!(["$fn-two/b/alarms"]));
         for _ in 0..4 {

@@ -57,7 +57,6 @@ async fn run(bindings: &[Json], value: Json, records: usize, script: Script) -> 
     let requests = Arc::new(Mutex::new(Requests::new()));
     let server = tokio::spawn(serve(listener, requests.clone(), script));
     let rig = Rig::new(1, 1, handler(move |_, _| outputs(&[("out", value.clone())])));
-    rig.world.hub.raise_level(4);
     let settings = [
         ("AzureWebJobsStorage", format!("TableEndpoint={url};SharedAccessSignature=sig=x")),
         ("CosmosDB", format!("AccountEndpoint={url};AccountKey=a2V5")),
@@ -69,7 +68,7 @@ async fn run(bindings: &[Json], value: Json, records: usize, script: Script) -> 
     all.extend_from_slice(bindings);
     let archive = rig.archive(&json!([{ "name": "f", "bindings": all }]), &json!({}));
     (0..records).for_each(|_| rig.world.send("d", "1"));
-    rig.services[0].deploy_with("app", archive, settings).await.unwrap();
+    rig.services[0].deploy("app", archive, settings).await.unwrap();
     rig.until_processed("$fn-app-f", 1).await;
     server.abort();
     let poison = rig.world.records_from("functionPoison");

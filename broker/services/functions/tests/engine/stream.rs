@@ -339,7 +339,7 @@ async fn a_dead_owner_is_replaced() {
     assert!(seen[1].0 != owner && seen[0].2.id == seen[1].2.id);
 }
 
-/// Records one by one: those of a device in order, those of others meanwhile; effects in the records' order.
+/// With an extension bundle before version 4, records come one by one: those of a device in order, those of others meanwhile; effects in the records' order.
 #[tokio::test(flavor = "multi_thread")]
 async fn single_records() {
     let gate = Arc::new(Semaphore::new(0));
@@ -360,7 +360,8 @@ async fn single_records() {
         rig.world.send("slow", &number.to_string());
         rig.world.send("fast", &number.to_string());
     }
-    rig.deploy("app", app(false, json!({}))).await;
+    let host = json!({ "extensionBundle": { "version": "[3.*, 4.0.0)" } });
+    rig.deploy_with("app", app(false, json!({})), host).await;
     // The fast one's are done while the slow one's first waits, and its second isn't begun.
     rig.world.until(|| rig.workers.calls() == 4).await;
     assert_eq!(rig.world.records_from("functionOutput").len(), 0);
@@ -475,8 +476,11 @@ async fn event_hubs_that_are_not_there() {
     for first in ["src", "messages/events"] {
         let rig = Rig::new(1, 1, handler(|function, _| outputs(&[("out", json!([{ "by": function }]))])));
         let functions = json!([step("one", first, "mid"), step("two", "Mid", "dst")]);
-        let refused =
-            rig.services[0].deploy("app", rig.archive(&functions, &json!({}))).await.unwrap_err().to_string();
+        let refused = rig.services[0]
+            .deploy("app", rig.archive(&functions, &json!({})), Default::default())
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("function two (binding out) writes to event hub \"dst\""), "{refused}");
         assert_eq!(
             (refused.contains("\"src\""), refused.contains("\"messages/events\"")),

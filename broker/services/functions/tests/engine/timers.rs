@@ -288,9 +288,7 @@ async fn an_outage_of_the_outputs_uses_up_no_retry() {
 }
 
 fn rig_of_level_4() -> Rig {
-    let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
-    rig.world.hub.raise_level(4);
-    rig
+    Rig::new(1, 1, handler(|_, _| outputs(&[])))
 }
 
 /// Waits for a finished tick after `after`, and returns its time.
@@ -330,9 +328,9 @@ async fn a_changed_schedule_is_not_past_due() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_that_exceeds_its_field_needs_a_deployment_after_the_upgrade() {
     let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
-    rig.deploy("app", timer("0 */60 * * * *", json!({}))).await;
-    status_with(&rig, "lastError", "feature level 4").await;
-    rig.world.hub.raise_level(5);
-    rig.deploy("app", timer("0 */60 * * * *", json!({}))).await;
+    let functions = json!([{ "name": "f", "bindings": [{ "type": "timerTrigger", "name": "t", "schedule": "0 */60 * * * *" }] }]);
+    rig.store_old("app", &functions, super::fakes::classic(), &[]).await;
+    status_with(&rig, "lastError", "deploy it again").await;
+    rig.deploy("app", functions).await;
     status_with(&rig, "state", "enabled").await;
 }

@@ -19,7 +19,6 @@ async fn rig() -> Rig {
         }),
     });
     let rig = Rig::with(2, 2, "python", answer, |options| options);
-    rig.world.hub.raise_level(3);
     let functions = json!([
         { "name": "web", "bindings": [{ "type": "httpTrigger", "name": "r", "route": "a/{b}", "authLevel": "admin" }] },
         { "name": "act", "bindings": [{ "type": "activityTrigger", "name": "i", "activity": "Other" }] },

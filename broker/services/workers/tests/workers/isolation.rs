@@ -173,7 +173,7 @@ async fn ports_of_the_node_are_closed() {
     for (settings, expected) in [
         (&[(APP, "a")][..], "closed"),
         (&[(APP, "a"), ("FLEETLINE_NETWORK", "all")], "connected"),
-        (&[], "connected"),
+        (&[], "closed"),
     ] {
         let (_folder, python) = python(settings);
         for app in [python, scripted_app(folder.path(), settings)] {

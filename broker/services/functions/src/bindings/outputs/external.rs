@@ -60,12 +60,7 @@ fn action(output: &ExternalBinding, scope: &Scope, item: Item) -> Result<Action,
         Service::Queue => Action::Message { queue: output.queue(scope)?, body: body(item) },
         Service::Table => {
             let object = serde_json::from_str(json(item)?.get()).map_err(|error| error.to_string())?;
-            let row = Row::new(
-                object,
-                output.text(scope, "partitionKey")?,
-                output.text(scope, "rowKey")?,
-                scope.has_azure_rules,
-            )?;
+            let row = Row::new(object, output.text(scope, "partitionKey")?, output.text(scope, "rowKey")?)?;
             Action::Row { table: output.table(scope)?, row }
         }
         Service::Cosmos => {

@@ -72,8 +72,6 @@ fn trigger(kind: StreamKind, data_type: DataType) -> StreamTrigger {
         own: false,
         hub_name: "hub".into(),
         event_hub: None,
-        is_apart: false,
-        is_fed: false,
         named_stream: None,
     }
 }
@@ -329,8 +327,7 @@ fn a_body_can_not_replace_the_sender_of_an_event_or_of_a_service_bus_message() {
         "ApplicationProperties":{"iothub-connection-module-id":"forged"}}"#;
     for kind in [StreamKind::Events, StreamKind::ServiceBus] {
         let given = one(&trigger(kind, DataType::Any), &ORIGIN, &telemetry(0, body));
-        let scope =
-            Scope { metadata: given.fields, body: given.body, has_azure_rules: true, ..Scope::default() };
+        let scope = Scope { metadata: given.fields, body: given.body, ..Scope::default() };
         assert_eq!(
             scope.expand("{deviceId} {SystemProperties.iothub-connection-device-id}").unwrap(),
             "pump-7 pump-7"

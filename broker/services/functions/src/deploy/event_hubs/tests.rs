@@ -51,7 +51,7 @@ fn resolved(
 ) -> Result<StoredApp, String> {
     let (mut stored, settings) = (unresolved(functions), settings(pairs));
     let specs = FunctionSpec::all(stored.functions(), &settings, &BTreeSet::new());
-    resolve(&mut stored, &specs, &settings, hubs, Order::of(&settings, true).unwrap(), previous, true)
+    resolve(&mut stored, &specs, &settings, hubs, super::targets(previous, hubs))
         .map_err(|error| error.to_string())?;
     Ok(stored)
 }
@@ -101,40 +101,6 @@ fn the_connection_string_overrides_every_name() {
 }
 
 #[test]
-fn a_setting_puts_the_name_first() {
-    let (hub, alarms) = (&[TO_HUB[0], (NAME_FIRST, "true")], &[TO_ALARMS[0], (NAME_FIRST, "true")]);
-    for (name, with_hub, with_alarms) in [
-        ("", "hub", "*alarms"),
-        ("src", "hub", "*alarms"),
-        ("messages/events", "hub", "hub"),
-        ("audit", "*audit", "*alarms"),
-        ("machines", "machines", "machines"),
-    ] {
-        check(&[("f", name, "-")], hub, with_hub);
-        check(&[("f", name, "-")], alarms, with_alarms);
-    }
-    check(&[("f", "hub", "mid"), ("g", "mid", "-")], hub, "hub mid mid");
-}
-
-#[test]
-fn a_name_that_comes_first_moves_its_binding_only_if_it_may_have_changed() {
-    let (old, new) = (&[TO_HUB[0], (NAME_FIRST, "true"), ("FROM", "hub")], &[TO_HUB[0], ("FROM", "audit")]);
-    let without_streams = EventHubs { streams: BTreeSet::new(), ..hubs() };
-    for (name, has_new_code, expected) in
-        [("audit", false, "hub"), ("audit", true, "*audit"), ("%FROM%", false, "*audit")]
-    {
-        let functions = [("f", name, "-")];
-        let before = resolved(&functions, old, &without_streams, None).unwrap();
-        let (mut after, old_settings) = (unresolved(&functions), settings(old));
-        let specs = FunctionSpec::all(after.functions(), &settings(new), &BTreeSet::new());
-        let previous = Some((&before, &old_settings));
-        resolve(&mut after, &specs, &settings(new), &hubs(), Order::NameFirst, previous, has_new_code)
-            .unwrap();
-        assert_eq!(targets(&after, new), expected, "{name}");
-    }
-}
-
-#[test]
 fn the_routed_built_in_endpoint_is_the_stream_events() {
     let routed = EventHubs { is_routed: true, ..hubs() };
     for (name, pairs, expected, is_built_in) in [
@@ -159,7 +125,7 @@ fn an_unchanged_binding_keeps_its_event_hub() {
         assert_eq!(targets(&after, pairs), targets(&before, pairs));
     }
 
-    // In release 0.3.0, a stream's name overrode the hub's connection string.
+    // A stored binding can use a stream that its connection string hides.
     let functions = [("f", "audit", "-")];
     let mut old = unresolved(&functions);
     old.named_streams.insert("audit".to_owned());
@@ -179,16 +145,8 @@ fn a_trigger_keeps_its_event_hub_through_a_broken_version_and_with_another_param
     let routed = EventHubs { is_routed: true, ..hubs() };
     let replace = |before: &StoredApp, mut next: StoredApp| {
         let specs = FunctionSpec::all(next.functions(), &settings, &BTreeSet::new());
-        resolve(
-            &mut next,
-            &specs,
-            &settings,
-            &routed,
-            Order::ConnectionFirst,
-            Some((before, &settings)),
-            true,
-        )
-        .unwrap();
+        resolve(&mut next, &specs, &settings, &routed, super::targets(Some((before, &settings)), &routed))
+            .unwrap();
         next
     };
     let first = resolved(&functions, TO_HUB, &hubs(), None).unwrap();

@@ -13,12 +13,11 @@ use fleetline_hub::named_streams::Source;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::consumer_groups::{ChangeError, ConsumerGroups};
 use fleetline_runtime::documents::hub_error;
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 use serde_json::Value as Json;
 
 use super::StreamFunction;
 use super::consumer_group::NO_MEMBER;
-use crate::config::host_json::Initial;
 
 /// The epoch of a copy's claim.
 const COPY_EPOCH: u64 = 1;
@@ -28,14 +27,6 @@ impl StreamFunction {
     pub(crate) async fn move_checkpoints(&self, request: &[u8]) -> Result<Json, ChangeError> {
         if let Some(name) = self.missing_stream() {
             return Err(HubError::NotFound(format!("the stream {name:?}")).into());
-        }
-        // Nodes of release 0.3.0 don't know the copies, and would skip the backlog after an interrupted move.
-        let level = Feature::FunctionRules.level();
-        if self.app.host.initial != Initial::Start && !self.core.devices.supports(Feature::FunctionRules) {
-            let text = format!(
-                "moving the checkpoints of an app with fromEnd or fromEnqueuedTime needs feature level {level}"
-            );
-            return Err(HubError::Invalid(text).into());
         }
         let mut group = &self.group;
         for partition in self.partitions() {

@@ -13,8 +13,7 @@
 //! - A function that is deployed with a name that is ambiguous, in use or `$Default` starts in its private group
 //!   (`deploy/consumer_groups.rs` decides that, and the app's manifest records it).
 //! - Any other function moves there when it turns out to share its name, and takes the plain group's checkpoints along.
-//!   This is how apps of releases 0.1.0 and 0.2.0 carry over. Those releases know only plain names, so nothing moves while
-//!   one of their nodes is in the cluster.
+//!   This is how apps that were stored without private groups carry over.
 //!
 //! Invariant: a function never commits the same record in both groups. A run of the private group claims its partition
 //! and then fences the plain group. A run of the plain group claims its partition and then looks for a private claim.
@@ -24,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fleetline_hub::stream::HubError;
-use fleetline_types::{Feature, MemberId, Offset, PartitionId};
+use fleetline_types::{MemberId, Offset, PartitionId};
 
 use super::StreamFunction;
 use crate::config::spec::{FunctionSpec, Trigger};
@@ -97,21 +96,9 @@ impl StreamFunction {
     }
 
     fn must_move(&self) -> bool {
-        if self.has_moved.load(Ordering::Relaxed) {
-            return true;
-        }
-        let is_shared = self.core.plain_groups.is_shared(&self.names.plain);
-        if !is_shared && !self.names.is_default() {
-            return false;
-        }
-        let release = self.core.hub.metadata().release;
-        let this = self.core.cluster.node();
-        // Functions that share a group are losing records, so they don't wait for the feature level to rise.
-        let all_upgraded = release
-            .known
-            .iter()
-            .all(|(node, level)| *node == this || Feature::PrivateFunctionGroups.is_enabled_at(*level));
-        Feature::PrivateFunctionGroups.is_enabled_at(release.level) || is_shared && all_upgraded
+        self.has_moved.load(Ordering::Relaxed)
+            || self.names.is_default()
+            || self.core.plain_groups.is_shared(&self.names.plain)
     }
 
     /// Whether a run that has just claimed `partition` must give it up, because the function has left this group.

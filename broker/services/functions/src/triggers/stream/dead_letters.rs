@@ -20,11 +20,10 @@ use fleetline_delivery::owners::{
     Batch, Courier, Destination, Failure, Message, Origin, Outbox, Outlet, Output, Outputs, Owner,
     ParkedMessages,
 };
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_runtime::page::{Page, Record};
 use fleetline_runtime::retry::{Retry, is_transient};
-use fleetline_types::{Feature, Offset, PartitionId, Term, TimestampMs, partition_of_key};
+use fleetline_types::{Offset, PartitionId, Term, TimestampMs, partition_of_key};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, oneshot};
@@ -45,7 +44,6 @@ pub(super) struct Resent {
 
 /// See the module's header.
 pub(super) struct DeadLetters {
-    devices: Arc<dyn DeviceHub>,
     log: Arc<Log>,
     outbox: Arc<Outbox>,
     parked: ParkedMessages,
@@ -74,25 +72,16 @@ impl DeadLetters {
             })),
         });
         let courier = Courier::new(outbox.clone(), log.clone(), partition, Term(epoch));
-        let letters = DeadLetters {
-            devices: core.devices.clone(),
-            log,
-            outbox,
-            parked: courier.parked(),
-            retry: core.retry(),
-        };
+        let letters = DeadLetters { log, outbox, parked: courier.parked(), retry: core.retry() };
         let resending = courier.resending();
-        let (devices, handover) =
-            (core.devices.clone(), core.options.revoke_grace + core.options.session_timeout);
+        let handover = core.options.revoke_grace + core.options.session_timeout;
         let retry = core.retry();
         let task = async move {
             load(&courier, partition, retry).await;
             // The previous run may add dead letters until it has stopped.
             let loading_again = async {
                 tokio::time::sleep(handover).await;
-                if devices.supports(Feature::WaitingSenders) {
-                    load(&courier, partition, retry).await;
-                }
+                load(&courier, partition, retry).await;
             };
             futures::future::join(loading_again, resending).await;
         };
@@ -108,13 +97,14 @@ impl DeadLetters {
     /// Stores rejected outputs, each with the records of its invocation. If an output can't have a dead letter of its own, those
     /// records become dead letters instead. Returns `false` if the run had to stop first.
     pub(super) async fn add_rejected(&self, rejected: &[(&[StreamRecord], Rejected)], stop: &Stop) -> bool {
-        let is_supported = self.devices.supports(Feature::CommandDeadLetters);
         let mut by_reason: BTreeMap<&str, Vec<Output>> = BTreeMap::new();
         let mut kept_invocations = HashSet::new();
         for (records, Rejected { index, change, reason }) in rejected {
             let letters = by_reason.entry(reason).or_default();
-            let change = change.as_ref().filter(|_| is_supported);
-            match change.and_then(|op| output::encode(self.letter_of(&records[0]).message, *index, op)) {
+            match change
+                .as_ref()
+                .and_then(|op| output::encode(self.letter_of(&records[0]).message, *index, op))
+            {
                 Some(letter) => letters.push(letter),
                 None if kept_invocations.insert(records[0].offset) => {
                     letters.extend(records.iter().map(|record| self.letter_of(record)));

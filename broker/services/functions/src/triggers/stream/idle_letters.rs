@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use fleetline_delivery::owners::{Courier, Failure, Outlet, Outputs, Owner};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::leader::while_leading;
-use fleetline_types::{Feature, Offset, PartitionId, Term};
+use fleetline_types::{Offset, PartitionId, Term};
 use tokio::time::sleep;
 
 use super::dead_letters::load;
@@ -27,9 +27,8 @@ pub(crate) async fn count_idle_letters(app: Arc<App>, name: String, mut stop: St
     let idle = || {
         let current = running.as_ref().map(|function| function.rebound().unwrap_or_else(|| function.clone()));
         let read = current.map(|function| function.partitions()).unwrap_or_default();
-        let is_allowed = core.devices.supports(Feature::WaitingSenders);
         let mut partitions = core.all_partitions();
-        partitions.retain(|partition| is_allowed && !read.contains(partition));
+        partitions.retain(|partition| !read.contains(partition));
         partitions
     };
     let owner = dead_letter_owner(&app.name, &name);

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use fleetline_bindings::placement::Placed;
-use fleetline_worker::{FunctionError, Invocation, RetryContext, RetryPolicy, Value};
+use fleetline_worker::{FunctionError, Invocation, LogLevel, RetryContext, RetryPolicy, Value};
 
 use super::{Stop, StreamFunction};
 use crate::app::{CallError, Crashes, InvokeOptions};
@@ -74,6 +74,15 @@ async fn attempt_with(
     stop: &mut Stop,
 ) -> Attempted {
     let StreamFunction { core, app, spec, stats, .. } = function;
+    if let Some(reason) =
+        app.outdated_bindings().iter().find_map(|binding| binding.pause_at(&spec.name, &job.data))
+    {
+        stats.note_error(core.now_ms(), &reason);
+        core.say(&app.name, &spec.name, LogLevel::Error, reason);
+        // Only another revision of the app can process the record.
+        stop.stopped().await;
+        return Attempted::Stopped;
+    }
     let mut delays = core.retry();
     let mut retries = core.outages.retries(&app.name, &spec.name);
     let mut count = 0u32;

@@ -43,7 +43,7 @@ async fn a_function_at_its_limits_leaves_room_for_another() {
         let (release, handler) = slow();
         let limited = |options| FunctionsOptions { concurrency, http_outstanding: 3, ..options };
         let rig = Rig::with(1, 1, "fake", handler, limited);
-        rig.services[0].deploy_with("app", rig.archive(&functions(), &json!({})), settings).await.unwrap();
+        rig.services[0].deploy("app", rig.archive(&functions(), &json!({})), settings).await.unwrap();
         until_hosted(&rig, 5).await;
         let (refused, _, waiting) = futures::future::select_all((0..4).map(|_| get(&rig, HELLO))).await;
         assert_eq!(refused.unwrap(), 429);
@@ -143,12 +143,6 @@ async fn a_node_without_workers_forwards_events_from_level_5_on() {
             .on_client_event(ClientEvent { hub, category, event, arguments, ..ClientEvent::default() })
             .await
     };
-    assert!(
-        matches!(press("on").await, Some(ClientReply::Error(text)) if text.contains("workers are missing"))
-    );
-    assert_eq!(web.call("POST", &hook, &[], r#"{"data":1}"#).await.status, 503);
-
-    rig.world.hub.raise_level(5);
     assert_eq!(press("on").await, Some(ClientReply::Result(r#""on""#.into())));
     assert_eq!(press("bad").await, Some(ClientReply::Error("no such button".into())));
     assert_eq!(web.call("POST", &hook, &[], r#"{"data":1}"#).await.status, 202);

@@ -7,7 +7,7 @@ const PAGE: &str = "https://page.example";
 /// Deploys the first app of a rig, and waits until every node hosts it.
 async fn host(rig: &Rig, app: &str, archive: Bytes, settings: &[(&str, &str)]) {
     let settings = settings.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
-    rig.services[0].deploy_with(app, archive, settings).await.unwrap();
+    rig.services[0].deploy(app, archive, settings).await.unwrap();
     rig.world
         .until(|| {
             rig.services.iter().all(|service| service.list()["apps"][0]["functions"].as_u64() > Some(0))
@@ -69,8 +69,8 @@ async fn the_master_key_runs_a_timer_now() {
     }
     rig.world.until(|| rig.workers.seen.lock().iter().any(|seen| seen.0 == 1 && seen.1 == "rare")).await;
     assert!(
-        web.service.owns("app.hub.example", "/admin/host/status")
-            && !web.service.owns(HOST, "/admin/host/status")
+        web.service.http.owns("app.hub.example", "/admin/host/status")
+            && !web.service.http.owns(HOST, "/admin/host/status")
     );
     let headers = [("host", "app.hub.example"), ("x-functions-key", master)];
     assert_eq!(web.call("GET", "/admin/host/status", &headers, "").await.json()["state"], "Running");
@@ -88,14 +88,14 @@ async fn apps_keep_paths_that_the_hub_uses_too() {
         host(&rig, "hub", rig.archive(&functions, &host_json), &[]).await;
         let path = format!("/{prefix}/own");
         for name in [HOST, "hub.other.example"] {
-            assert!(web.service.owns(name, &path), "{name}{path}");
+            assert!(web.service.http.owns(name, &path), "{name}{path}");
             assert_eq!(web.call("GET", &path, &[("host", name)], "").await.status, 204, "{name}{path}");
         }
         assert!(
-            !web.service.owns("localhost", &path)
-                && !web.service.owns(HOST, &format!("/{prefix}/other/path"))
+            !web.service.http.owns("localhost", &path)
+                && !web.service.http.owns(HOST, &format!("/{prefix}/other/path"))
         );
-        assert!(!web.service.claims(&Method::POST, "/streams/alarms/api/events"));
+        assert!(!web.service.http.claims(&Method::POST, "/streams/alarms/api/events"));
     }
 }
 
@@ -104,8 +104,13 @@ async fn a_local_app_answers_under_every_host_name() {
     let (rig, web) = rig(handler(|_, _| outputs(&[]))).await;
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("functions.json"), functions().to_string()).unwrap();
-    let task = tokio::spawn(web.service.clone().run_local("dev", folder.path().to_owned(), Arc::new(|_| {})));
-    rig.world.until(|| web.service.owns("localhost:7071", "/api/hello/anna")).await;
+    let task = tokio::spawn(web.service.clone().run_local(
+        "dev",
+        folder.path().to_owned(),
+        Default::default(),
+        Arc::new(|_| {}),
+    ));
+    rig.world.until(|| web.service.http.owns("localhost:7071", "/api/hello/anna")).await;
     let reply = web.call("GET", "/api/hello/anna", &[("host", "localhost:7071")], "").await;
     assert_eq!((reply.status, reply.headers.get("content-security-policy")), (204, None));
     task.abort();
@@ -120,7 +125,12 @@ async fn uploads_are_limited_in_size_and_idle_time() {
     });
     let web = Web { service: rig.services[0].clone() };
     assert!(
-        web.service.deploy("app", "abcde".into()).await.unwrap_err().to_string().contains("limit of 4 bytes")
+        web.service
+            .deploy("app", "abcde".into(), Default::default())
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("limit of 4 bytes")
     );
     for (length, status) in [(5, b"HTTP/1.1 413"), (4, b"HTTP/1.1 408")] {
         let (mut client, _server) = web.serve();
@@ -139,16 +149,11 @@ async fn uploads_are_limited_in_size_and_idle_time() {
 /// The fake worker echoes the request at once, and returns its outputs afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_streamed_response_waits_for_outputs() {
-    for (kind, level, fails, status) in
-        [("fake", 1, false, 200), ("fake", 1, true, 500), ("node", 1, true, 200), ("node", 4, true, 500)]
-    {
+    for (kind, fails, status) in [("fake", false, 200), ("fake", true, 500), ("node", true, 500)] {
         let answer = handler(
             move |_, _| if fails { throws("late") } else { outputs(&[("stream", json!({ "x": 1 }))]) },
         );
         let rig = Rig::with(1, 1, kind, answer, |options| options);
-        if level > 1 {
-            rig.world.hub.raise_level(level);
-        }
         rig.workers.stream.store(true, std::sync::atomic::Ordering::SeqCst);
         let bindings = json!([
             { "type": "httpTrigger", "direction": "in", "name": "req", "authLevel": "anonymous" },

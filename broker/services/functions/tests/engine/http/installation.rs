@@ -29,7 +29,10 @@ fn install(rig: &Rig, installation: Option<u64>) {
 async fn an_app_can_be_deployed_once_its_runtime_is_installed() {
     let (rig, web) = node();
     install(&rig, None);
-    rig.services[0].deploy("app", rig.archive(&functions(), &json!({}))).await.unwrap_err();
+    rig.services[0]
+        .deploy("app", rig.archive(&functions(), &json!({})), Default::default())
+        .await
+        .unwrap_err();
     install(&rig, Some(1));
     deploy(&rig).await;
     assert_eq!(web.call("GET", HELLO, &[], "").await.status, 200);

@@ -9,8 +9,8 @@ async fn run_local(rig: &Rig, functions: &Json, options: LocalOptions) -> tempfi
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("functions.json"), functions.to_string()).unwrap();
     let service = &rig.services[0];
-    tokio::spawn(service.clone().run_local_with("dev", folder.path().to_owned(), options, Arc::new(|_| {})));
-    rig.world.until(|| service.owns("localhost", "/admin/host/status")).await;
+    tokio::spawn(service.clone().run_local("dev", folder.path().to_owned(), options, Arc::new(|_| {})));
+    rig.world.until(|| service.http.owns("localhost", "/admin/host/status")).await;
     folder
 }
 

@@ -44,7 +44,7 @@ impl Site {
             let cors =
                 [("CORS_ALLOWED_ORIGINS", "https://page.hub.example"), ("CORS_SUPPORT_CREDENTIALS", "true")];
             let settings = cors.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            rig.services[0].deploy_with(app, rig.archive(&functions, &json!({})), settings).await.unwrap();
+            rig.services[0].deploy(app, rig.archive(&functions, &json!({})), settings).await.unwrap();
         }
         let has_both = |service: &Arc<Functions>| service.apps_with_http_function("page").len() == 2;
         rig.world.until(|| rig.services.iter().all(has_both)).await;
@@ -247,12 +247,12 @@ async fn other_apps_and_pages_cannot_use_a_session() {
     }
     assert_eq!(browser.get("/apps/other/api/page").await.status, 404);
     let service = &site.rig.services[0];
-    assert!(service.owns(OWN_HOST, "/.auth/me") && service.owns(OWN_HOST, "/workflows/w"));
+    assert!(service.http.owns(OWN_HOST, "/.auth/me") && service.http.owns(OWN_HOST, "/workflows/w"));
     browser.host = "other.hub.example";
     assert_eq!(browser.get("/api/page").await.status, 401);
 
     site.configure(&["app"], &json!({}));
-    assert!(!service.owns(browser.host, "/.auth/me"));
+    assert!(!service.http.owns(browser.host, "/.auth/me"));
     assert_eq!(browser.get("/api/page").await.status, 200);
     assert_eq!(site.last_call().0["cookie"], "theme=dark");
     for host in ["other.hub.example", "unknown.example"] {

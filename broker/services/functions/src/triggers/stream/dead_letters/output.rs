@@ -2,7 +2,7 @@
 //!
 //! The letter has the position of its invocation's first record, and an index above 0, which is that of a poison record. Its sender is
 //! the target device, so the order and the quota are those of that device. Its route names the binding type. Its record holds the
-//! encoded change, and operators see the selected JSON instead. It needs `Feature::CommandDeadLetters`.
+//! encoded change, and operators see the selected JSON instead.
 
 use fleetline_batch::RecordRef;
 use fleetline_delivery::owners::{Message, Output};
