@@ -28,7 +28,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::hub::HubArgs;
-use crate::output::text_or_json;
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs, package_paths};
 
@@ -53,12 +53,12 @@ pub struct FunctionsArgs {
     #[command(flatten)]
     hub: HubArgs,
     #[command(subcommand)]
-    command: AnyCommand,
+    command: FunctionsCommand,
 }
 
-/// All commands on function apps. [`FunctionsCommand`] is released, so it can't gain variants.
+/// Commands on function apps.
 #[derive(Subcommand, Debug)]
-enum AnyCommand {
+enum FunctionsCommand {
     /// Creates a function app from a template.
     #[command(after_help = "Example: fleetline functions new thermo --language python
 
@@ -75,21 +75,6 @@ web page that shows telemetry as it arrives.")]
 
 Only this function gets the event, which isn't stored. The function's outputs take effect."#)]
     Invoke(invoke::InvokeArgs),
-    #[command(flatten)]
-    Released(FunctionsCommand),
-    /// Makes a disabled function continue at another position of its stream.
-    #[command(after_help = "Example:
-  fleetline functions disable thermo alarm
-  fleetline functions move-checkpoint thermo alarm --to time:-2h
-  fleetline functions enable thermo alarm
-
-To repeat only the records that failed, use `fleetline dead-letter resend function:thermo.alarm --all`.")]
-    MoveCheckpoint(checkpoint::MoveCheckpointArgs),
-}
-
-/// Commands on function apps.
-#[derive(Subcommand, Debug)]
-pub enum FunctionsCommand {
     /// Deploys the function app in a directory or an archive, and waits until it runs.
     #[command(after_help = "Examples:
   fleetline functions deploy examples/flights/alarm
@@ -168,11 +153,19 @@ activated virtual environment, or of .venv. Press Ctrl-C to stop.")]
     /// Manages the language workers that Python, Node and Java functions need. WebAssembly needs no worker.
     #[command(subcommand)]
     Workers(WorkersCommand),
+    /// Makes a disabled function continue at another position of its stream.
+    #[command(after_help = "Example:
+  fleetline functions disable thermo alarm
+  fleetline functions move-checkpoint thermo alarm --to time:-2h
+  fleetline functions enable thermo alarm
+
+To repeat only the records that failed, use `fleetline dead-letter resend function:thermo.alarm --all`.")]
+    MoveCheckpoint(checkpoint::MoveCheckpointArgs),
 }
 
 /// Commands on what functions run with.
 #[derive(Subcommand, Debug)]
-pub enum WorkersCommand {
+enum WorkersCommand {
     /// Installs the Python, Node and Java workers into a directory, or updates them after an upgrade.
     #[command(after_help = "Example:
   fleetline functions workers install ./workers
@@ -194,7 +187,7 @@ pub struct InstallArgs {
 
 /// The arguments of `functions deploy`.
 #[derive(Args, Debug)]
-pub struct DeployArgs {
+struct DeployArgs {
     /// The app's directory, or a zip or tar.gz file of it.
     #[arg(default_value = ".")]
     folder: PathBuf,
@@ -204,9 +197,7 @@ pub struct DeployArgs {
     /// An app setting. Can be repeated. Other settings stay unchanged.
     #[arg(long, value_parser = setting, value_name = "NAME=VALUE")]
     setting: Vec<(String, String)>,
-    /// Deploy even if nothing has changed or a function can't run, and resolve all event hub names again. An app with
-    /// FLEETLINE_COMPATIBILITY=inherited gets Azure's rules, unless that could change an event hub or an
-    /// expression of its bindings.
+    /// Deploy even if nothing has changed or a function can't run, and resolve all event hub names again.
     #[arg(long)]
     force: bool,
     /// Fetch the packages in requirements.txt or package.json for the nodes' platform, and deploy them in place of the
@@ -217,7 +208,7 @@ pub struct DeployArgs {
 
 /// Which lines to show.
 #[derive(Args, Debug)]
-pub struct LogsArgs {
+struct LogsArgs {
     /// The app.
     #[arg(value_parser = app_name)]
     app: String,
@@ -234,7 +225,7 @@ pub struct LogsArgs {
 
 /// Settings to change.
 #[derive(Args, Debug)]
-pub struct SettingsArgs {
+struct SettingsArgs {
     /// The app.
     #[arg(value_parser = app_name)]
     app: String,
@@ -248,7 +239,7 @@ pub struct SettingsArgs {
 
 /// The arguments of `functions keys`.
 #[derive(Args, Debug)]
-pub struct KeysArgs {
+struct KeysArgs {
     /// The app.
     #[arg(value_parser = app_name)]
     app: String,
@@ -262,7 +253,7 @@ pub struct KeysArgs {
 
 /// A function of an app.
 #[derive(Args, Debug)]
-pub struct FunctionOf {
+struct FunctionOf {
     /// The app.
     #[arg(value_parser = app_name)]
     app: String,
@@ -310,7 +301,7 @@ impl FunctionsArgs {
     /// The arguments of `start`, which `broker/server` runs.
     pub fn start(&self) -> Option<&StartArgs> {
         match &self.command {
-            AnyCommand::Released(FunctionsCommand::Start(args)) => Some(args),
+            FunctionsCommand::Start(args) => Some(args),
             _ => None,
         }
     }
@@ -319,7 +310,7 @@ impl FunctionsArgs {
     pub fn deployed_folder(&self) -> Option<&Path> {
         let uses_context = self.hub.connection_string.is_none() && self.hub.https.is_none();
         match &self.command {
-            AnyCommand::Released(FunctionsCommand::Deploy(args)) if uses_context => Some(&args.folder),
+            FunctionsCommand::Deploy(args) if uses_context => Some(&args.folder),
             _ => None,
         }
     }
@@ -327,7 +318,7 @@ impl FunctionsArgs {
     /// The arguments of `workers install`, which `broker/server` runs.
     pub fn install(&self) -> Option<&InstallArgs> {
         match &self.command {
-            AnyCommand::Released(FunctionsCommand::Workers(WorkersCommand::Install(args))) => Some(args),
+            FunctionsCommand::Workers(WorkersCommand::Install(args)) => Some(args),
             _ => None,
         }
     }
@@ -342,15 +333,13 @@ pub enum Deployed {
     Already(u64),
 }
 
-pub(crate) async fn run(context: &ContextArgs, args: FunctionsArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &ContextArgs, args: FunctionsArgs, format: Format) -> Result<(), CliError> {
     let FunctionsArgs { hub, command } = args;
-    let connect = || hub.find(context).map(Rest::new);
     let mut out = |line: String| say!("{line}");
     match command {
-        AnyCommand::New(args) => new::create(&args).map(out),
-        AnyCommand::Invoke(args) => invoke::invoke(&mut connect()?, args).await.map(out),
-        AnyCommand::MoveCheckpoint(args) => checkpoint::run(&mut connect()?, args).await.map(out),
-        AnyCommand::Released(command) => execute(&mut connect()?, command, &mut out).await,
+        // This command needs no hub.
+        FunctionsCommand::New(args) => new::create(&args).map(out),
+        command => execute(&mut Rest::new(hub.find(context)?), command, format, &mut out).await,
     }
 }
 
@@ -358,10 +347,14 @@ pub(crate) async fn run(context: &ContextArgs, args: FunctionsArgs) -> Result<()
 async fn execute(
     rest: &mut Rest,
     command: FunctionsCommand,
+    format: Format,
     out: &mut impl FnMut(String),
 ) -> Result<(), CliError> {
     match command {
-        FunctionsCommand::Deploy(args) => return deploy_and_show(rest, args, out).await,
+        FunctionsCommand::New(args) => out(new::create(&args)?),
+        FunctionsCommand::Invoke(args) => out(invoke::invoke(rest, args, format).await?),
+        FunctionsCommand::MoveCheckpoint(args) => out(checkpoint::run(rest, args, format).await?),
+        FunctionsCommand::Deploy(args) => return deploy_and_show(rest, args, format, out).await,
         FunctionsCommand::List { json } => {
             let answer = get(rest, &[]).await?;
             match (json, show::list(&answer)) {
@@ -373,14 +366,14 @@ async fn execute(
             }
         }
         FunctionsCommand::Status { app, json } => return status(rest, app, json, out).await,
-        FunctionsCommand::Logs(args) => return logs(rest, &args, out).await,
+        FunctionsCommand::Logs(args) => return logs(rest, &args, format, out).await,
         FunctionsCommand::Rollback { app, version } => {
             let body = version.map_or_else(|| json!({}), |version| json!({ "version": version }));
             let call = Call::new(Method::POST, &place(&[&app, "rollback"])).json(&body).hub_waits(DEPLOY_MAX);
             let answer = rest.call(call).await?.json()?;
             print_warnings(&answer);
             let line = format!("{app} is at version {}", answer["version"]);
-            out(text_or_json(&line, &json!({ "app": app, "version": answer["version"] })));
+            out(format.text_or_json(&line, &json!({ "app": app, "version": answer["version"] })));
         }
         FunctionsCommand::Delete { app } => {
             rest.call(Call::new(Method::DELETE, &place(&[&app])).hub_waits(DEPLOY_MAX)).await?;
@@ -388,11 +381,11 @@ async fn execute(
         }
         FunctionsCommand::Settings(args) => {
             let settings = settings(rest, &args.app, &args.set, &args.remove).await?;
-            if !crate::output::print_json(&settings) {
+            if !format.print_json(&settings) {
                 settings.iter().for_each(|(name, value)| out(format!("{name}={}", text(value))));
             }
         }
-        FunctionsCommand::Keys(args) => return keys(rest, &args, out).await,
+        FunctionsCommand::Keys(args) => return keys(rest, &args, format, out).await,
         FunctionsCommand::Enable(of) => out(turn(rest, &of, "enable").await?),
         FunctionsCommand::Disable(of) => out(turn(rest, &of, "disable").await?),
         FunctionsCommand::Start(_) | FunctionsCommand::Workers(_) => {
@@ -526,8 +519,8 @@ async fn wait_until_active(rest: &mut Rest, app: &str, version: u64) -> Result<(
         // A concurrent deployment may have activated a later version, which counts too.
         let is_active = found["activeVersion"].as_u64().is_some_and(|active| active >= version);
         let runs = found["functions"].as_array().is_some_and(|functions| !functions.is_empty());
-        // The node loads a version after it has learned of it. Release 0.3.0 doesn't report that.
-        let is_hosted = found["hostedVersion"].as_u64().is_none_or(|hosted| hosted >= version);
+        // The node loads a version after it has learned of it.
+        let is_hosted = found["hostedVersion"].as_u64().is_some_and(|hosted| hosted >= version);
         if is_active && runs && is_hosted {
             return Ok(());
         }
@@ -546,6 +539,7 @@ async fn wait_until_active(rest: &mut Rest, app: &str, version: u64) -> Result<(
 async fn deploy_and_show(
     rest: &mut Rest,
     args: DeployArgs,
+    format: Format,
     out: &mut impl FnMut(String),
 ) -> Result<(), CliError> {
     let app = match &args.app {
@@ -559,14 +553,14 @@ async fn deploy_and_show(
         );
     }
     if !args.install {
-        return deploy_folder_and_show(rest, &app, &args.folder, &args, out).await;
+        return deploy_folder_and_show(rest, &app, &args.folder, &args, format, out).await;
     }
     let installation = install::prepare(rest, &args.folder).await?;
     // The copy may hold secrets, so a signal must not end the process before it is removed.
     let mut stop = std::pin::pin!(crate::signals::stop_requested()?);
     let copy = install::run_until(installation, stop.as_mut()).await?;
     tokio::select! {
-        shown = deploy_folder_and_show(rest, &app, copy.path(), &args, out) => shown,
+        shown = deploy_folder_and_show(rest, &app, copy.path(), &args, format, out) => shown,
         () = stop => Err(CliError::Unknown(format!(
             "the deployment was interrupted\nhint: see `fleetline functions status {app}`"
         ))),
@@ -578,6 +572,7 @@ async fn deploy_folder_and_show(
     app: &str,
     folder: &Path,
     args: &DeployArgs,
+    format: Format,
     out: &mut impl FnMut(String),
 ) -> Result<(), CliError> {
     let bar = spinner();
@@ -585,7 +580,7 @@ async fn deploy_folder_and_show(
     bar.finish_and_clear();
     let deployed = deployed?;
     let found = get(rest, &[app]).await?;
-    if !crate::output::print_json(&found) {
+    if !format.print_json(&found) {
         match deployed {
             Deployed::Version(version) => out(format!("{app} is deployed as version {version}")),
             Deployed::Already(version) => {
@@ -658,19 +653,24 @@ async fn status(
     Ok(())
 }
 
-async fn logs(rest: &mut Rest, args: &LogsArgs, out: &mut impl FnMut(String)) -> Result<(), CliError> {
+async fn logs(
+    rest: &mut Rest,
+    args: &LogsArgs,
+    format: Format,
+    out: &mut impl FnMut(String),
+) -> Result<(), CliError> {
     let mut call = Call::new(Method::GET, &place(&[&args.app, "logs"])).query("tail", &args.tail.to_string());
     if let Some(function) = &args.function {
         call = call.query("function", function);
     }
     if !args.follow {
         let answer = rest.call(call).await?.json()?;
-        if !crate::output::print_json(&answer["lines"]) {
+        if !format.print_json(&answer["lines"]) {
             answer["lines"].as_array().into_iter().flatten().for_each(|line| out(show::log_line(line)));
         }
         return Ok(());
     }
-    if crate::output::is_json() {
+    if format.is_json() {
         return Err(CliError::Usage("--follow prints only text".to_owned()));
     }
     let line = |line: &str| {
@@ -700,23 +700,27 @@ async fn settings(
     settings.extend(set.into_iter().map(|(name, value)| (name, value.into())));
     let body = Value::Object(settings);
     let call = Call::new(Method::PUT, &place(&[app, "settings"])).json(&body).hub_waits(DEPLOY_MAX);
-    // A node of release 0.4.0 or earlier responds without a body.
-    print_warnings(&rest.call(call.query("warnings", "true")).await?.json().unwrap_or_default());
+    print_warnings(&rest.call(call.query("warnings", "true")).await?.json()?);
     Ok(body.as_object().cloned().unwrap_or_default())
 }
 
-async fn keys(rest: &mut Rest, args: &KeysArgs, out: &mut impl FnMut(String)) -> Result<(), CliError> {
+async fn keys(
+    rest: &mut Rest,
+    args: &KeysArgs,
+    format: Format,
+    out: &mut impl FnMut(String),
+) -> Result<(), CliError> {
     let place = place(&[&args.app, "keys"]);
     let Some(name) = &args.new else {
         let answer = rest.call(Call::new(Method::GET, &place)).await?.json()?;
-        if !crate::output::print_json(&answer) {
+        if !format.print_json(&answer) {
             show::keys(&answer).into_iter().for_each(out);
         }
         return Ok(());
     };
     let body = json!({ "name": name, "function": args.function });
     let answer = rest.call(Call::new(Method::POST, &place).json(&body)).await?.json()?;
-    if !crate::output::print_json(&answer) {
+    if !format.print_json(&answer) {
         out(text(&answer["value"]));
     }
     Ok(())

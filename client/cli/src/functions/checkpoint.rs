@@ -9,6 +9,7 @@ use http::Method;
 use super::FunctionOf;
 use crate::CliError;
 use crate::consumer_groups::{confirm, move_checkpoints};
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::time::read_from;
 
@@ -32,13 +33,17 @@ pub(super) struct MoveCheckpointArgs {
 }
 
 /// Returns the text to print.
-pub(super) async fn run(rest: &mut Rest, args: MoveCheckpointArgs) -> Result<String, CliError> {
+pub(super) async fn run(
+    rest: &mut Rest,
+    args: MoveCheckpointArgs,
+    format: Format,
+) -> Result<String, CliError> {
     let MoveCheckpointArgs { of: FunctionOf { app, function }, to, partition, yes } = args;
     confirm(yes, &format!("The function {function} of {app} will skip or repeat records."))?;
     let call =
         Call::new(Method::PATCH, &["hub", "functions", &app, &function, "checkpoints"]).hub_waits(STOP_MAX);
-    let moved = move_checkpoints(rest, call, to, partition).await?;
-    if crate::output::is_json() {
+    let moved = move_checkpoints(rest, call, to, partition, format).await?;
+    if format.is_json() {
         return Ok(moved);
     }
     Ok(format!("{moved}\n`fleetline functions enable {app} {function}` continues from there"))

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::{app_name, get, setting, text};
 use crate::CliError;
-use crate::output::text_or_json;
+use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::user_files::unreadable;
 
@@ -55,7 +55,7 @@ fn method(text: &str) -> Result<Method, http::method::InvalidMethod> {
 }
 
 /// Returns the text for the user.
-pub(super) async fn invoke(rest: &mut Rest, args: InvokeArgs) -> Result<String, CliError> {
+pub(super) async fn invoke(rest: &mut Rest, args: InvokeArgs, format: Format) -> Result<String, CliError> {
     let InvokeArgs { app, function, data, file, device, property, method } = args;
     let content = match file {
         Some(file) => std::fs::read(&file).map_err(|error| unreadable(&file, error))?,
@@ -70,7 +70,7 @@ pub(super) async fn invoke(rest: &mut Rest, args: InvokeArgs) -> Result<String, 
         let (status, reply) = rest.answer(&call).await?;
         let body = String::from_utf8_lossy(&reply.body).into_owned();
         return if status.is_success() {
-            Ok(text_or_json(&body, &json!({ "status": status.as_u16(), "body": body })))
+            Ok(format.text_or_json(&body, &json!({ "status": status.as_u16(), "body": body })))
         } else {
             Err(CliError::Failed(format!("{function} answered {status}: {body}")))
         };
@@ -80,18 +80,14 @@ pub(super) async fn invoke(rest: &mut Rest, args: InvokeArgs) -> Result<String, 
         let started =
             rest.call(with_key(Call::new(Method::POST, &path).bytes(content.into()))?).await?.json()?;
         let line = format!("{function} has started the instance {}", text(&started["id"]));
-        return Ok(text_or_json(&line, &json!({ "started": true, "instanceId": started["id"] })));
+        return Ok(format.text_or_json(&line, &json!({ "started": true, "instanceId": started["id"] })));
     }
     let event =
         json!({ "inputBase64": STANDARD.encode(content), "deviceId": device, "properties": properties });
     let call = Call::new(Method::POST, &["apps", &app, "admin", "functions", &function]).json(&event);
     let call = with_key(call)?.header(WAIT_HEADER, "true")?;
     match rest.answer(&call).await? {
-        (StatusCode::OK, reply) => outcome(&function, &reply.json()?),
-        // A node of release 0.3.0 doesn't wait.
-        (StatusCode::ACCEPTED, _) => {
-            Ok(text_or_json(&format!("{function} has started"), &json!({ "started": true })))
-        }
+        (StatusCode::OK, reply) => outcome(&function, &reply.json()?, format),
         (status, reply) => Err(crate::rest::refused(&call, status, &reply.headers, &reply.body)),
     }
 }
@@ -137,7 +133,7 @@ fn http_request(
     if is_json { call.header(CONTENT_TYPE, "application/json") } else { Ok(call) }
 }
 
-fn outcome(function: &str, answer: &Value) -> Result<String, CliError> {
+fn outcome(function: &str, answer: &Value, format: Format) -> Result<String, CliError> {
     if answer["succeeded"] != true {
         let stack = answer["stack"].as_str().unwrap_or_default();
         let message = format!("{function} failed: {}\n{stack}", text(&answer["error"]));
@@ -147,5 +143,5 @@ fn outcome(function: &str, answer: &Value) -> Result<String, CliError> {
         Value::Null => format!("{function} succeeded"),
         returned => format!("{function} succeeded and returned {returned}"),
     };
-    Ok(text_or_json(&line, &json!({ "succeeded": true, "returned": answer["returned"] })))
+    Ok(format.text_or_json(&line, &json!({ "succeeded": true, "returned": answer["returned"] })))
 }

@@ -11,25 +11,18 @@ struct Tool {
     functions: FunctionsArgs,
 }
 
-fn parse_any(line: &str) -> Result<AnyCommand, String> {
+fn parse(line: &str) -> Result<FunctionsCommand, String> {
     let words = std::iter::once("functions").chain(line.split_whitespace());
     Tool::try_parse_from(words).map(|tool| tool.functions.command).map_err(|error| error.to_string())
 }
 
-fn parse(line: &str) -> Result<FunctionsCommand, String> {
-    match parse_any(line)? {
-        AnyCommand::Released(command) => Ok(command),
-        other => panic!("{other:?}"),
-    }
-}
-
 async fn done(rest: &mut Rest, line: &str) -> Result<String, CliError> {
     let mut lines = Vec::new();
-    execute(rest, parse(line).unwrap(), &mut |line| lines.push(line)).await?;
+    execute(rest, parse(line).unwrap(), Format::Text, &mut |line| lines.push(line)).await?;
     Ok(lines.join("\n"))
 }
 
-const RUNS: &str = r#"{"name":"a","activeVersion":7,"functions":[{"name":"f","state":"enabled"}],
+const RUNS: &str = r#"{"hostedVersion":7,"name":"a","activeVersion":7,"functions":[{"name":"f","state":"enabled"}],
     "versions":[{"version":7,"sha256":"SUM"}]}"#;
 
 /// An app that isn't there yet is packed, sent, and waited for.
@@ -211,9 +204,12 @@ async fn requests() {
 #[tokio::test]
 async fn settings_are_merged() {
     let there = r#"{"A":"1","B":"2"}"#;
-    let mut hub =
-        FakeHub::start(vec![fake_response(200, there), fake_response(204, ""), fake_response(200, there)])
-            .await;
+    let mut hub = FakeHub::start(vec![
+        fake_response(200, there),
+        fake_response(200, r#"{"warnings":[]}"#),
+        fake_response(200, there),
+    ])
+    .await;
     let mut rest = hub.rest();
     let shown = done(&mut rest, "settings a B=3 C=x=y --remove A").await.unwrap();
     assert_eq!(shown, "B=3\nC=x=y");
@@ -277,8 +273,9 @@ async fn invokes_a_function_as_its_trigger_needs() {
     ] {
         let answers = [status, r#"{"master":"M"}"#, answer].map(|body| fake_response(200, body));
         let mut hub = FakeHub::start(answers.into()).await;
-        let Ok(AnyCommand::Invoke(args)) = parse_any(&format!("invoke a {line}")) else { panic!("{line}") };
-        let outcome = invoke::invoke(&mut hub.rest(), args).await.map_err(|error| error.to_string());
+        let Ok(FunctionsCommand::Invoke(args)) = parse(&format!("invoke a {line}")) else { panic!("{line}") };
+        let outcome =
+            invoke::invoke(&mut hub.rest(), args, Format::Text).await.map_err(|error| error.to_string());
         assert_eq!(outcome.as_deref().map_err(String::as_str), shown);
         hub.asked().await;
         hub.asked().await;
