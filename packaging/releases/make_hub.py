@@ -197,8 +197,11 @@ def add_stream(release: tuple[int, ...]) -> None:
     fleetline("hub settings set policies " + " ".join(f"sender.{part}" for part in parts))
 
 
-def add_route() -> None:
+def add_route(release: tuple[int, ...]) -> None:
     """Creates a route for all further telemetry, whose webhook is down."""
+    if release < (0, 4, 0):
+        # A new endpoint of this release also gets the messages of the last five seconds.
+        time.sleep(6)
     endpoint = json.dumps({"kind": "webhook", "url": f"http://127.0.0.1:{WEBHOOK_PORT}/route"})
     fleetline(f"endpoint set pager '{endpoint}'")
     fleetline("route set all --endpoint pager")
@@ -234,7 +237,7 @@ def fill_hub(release: tuple[int, ...]) -> None:
         if has_routes:
             add_stream(release)
             facts["runs"] = add_runs()
-            add_route()
+            add_route(release)
             Path("export").mkdir()
             fleetline("export --secrets export/hub.yaml")
         send_telemetry("reading 3")
