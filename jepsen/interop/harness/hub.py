@@ -277,12 +277,12 @@ class Hub:
     def functions(self, *arguments):
         """Runs `fleetline functions`. Gives what it prints."""
         authority, https = self.rest.hub["authority"], "localhost:%d" % self.running().https[1]
-        return self.fleetline("functions", "--https", https, "--authority", authority, *arguments)
+        return self.fleetline("functions", "--https", https, "--ca-file", authority, *arguments)
 
     def console(self):
         """The address of the operator's page, as `fleetline console` prints it."""
         authority, https = self.rest.hub["authority"], "localhost:%d" % self.running().https[1]
-        return self.fleetline("console", "--https", https, "--authority", authority)
+        return self.fleetline("console", "--https", https, "--ca-file", authority)
 
     def running(self):
         """The first node that runs."""

@@ -82,7 +82,7 @@ device create pinned --thumbprint {"AB" * 32}
 enroll issuer operations
 enroll group plant --tags '{{"site":"b"}}' --issuer operations
 enroll device serial-7 --device-id boiler
-functions deploy FOLDER/shop --setting GREETING={SECRET} --setting FLEETLINE_COMPATIBILITY=classic
+functions deploy FOLDER/shop --setting GREETING={SECRET}
 functions keys shop --new partner
 functions disable shop unused
 """
@@ -195,7 +195,6 @@ def check_clients(copy: Copy, sections: dict[str, Any]) -> None:
     login = {"username": "meter", "password": SECRET}
     publish.single("site/1", "on", 1, hostname=HOST, port=8883, auth=login, tls={"ca_certs": copy.ca_file()})
 
-    assert "FLEETLINE_COMPATIBILITY=classic" in copy.run("functions settings shop")
     code = sections["function-apps"]["shop"]["keys"]["host"]["partner"]
     equal(copy.post(f"/apps/shop/api/hello?code={code}"), SECRET, "the function's response")
     path = re.sub("^https://[^/]+", "", at_source("workflows url orders/order"))
