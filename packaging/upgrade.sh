@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Tests a rolling upgrade from an earlier release, with its real binary. `make upgrade FROM=…` calls it.
+# Tests the upgrade from an earlier release, with its real binary. `make upgrade FROM=…` calls it.
+# A recent release is upgraded one node at a time, and an older release with a full stop.
 #
 #   packaging/upgrade.sh VERSION      a release that packaging/releases/README.md lists
-#   packaging/upgrade.sh all          each release from which the manual supports a rolling upgrade
+#   packaging/upgrade.sh all          each release from 0.2.0 on
 #
 # The release's binary is the first of these:
 #
@@ -10,12 +11,12 @@
 #   FLEETLINE_RELEASES=FOLDER         FOLDER/fleetline-COMMIT.xz, if it exists
 #   otherwise                         a build of the release's commit, which is kept outside the checkout
 set -euo pipefail
+# The tests need commands that release 0.1.0 lacks.
+oldest_tested=0.2.0
 # docs/operate/upgrade.md names this release too.
-oldest_supported=0.2.0
+first_with_rolling_upgrade=0.5.0
 # jepsen/interop/upgrade.py needs routes and Kafka.
 first_with_routes=0.3.0
-# The mixed fleet needs senders that wait apart.
-first_with_waiting_senders=0.4.0
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/fleetline-releases
 old=${FLEETLINE_OLD_BIN:+$(realpath -e "$FLEETLINE_OLD_BIN")}
 archives=${FLEETLINE_RELEASES:+$(realpath -e "$FLEETLINE_RELEASES")}
@@ -25,6 +26,8 @@ usage() { echo "$1" >&2; exit 64; }
 # Prints "VERSION COMMIT" for each release, oldest first.
 releases() { sed -n 's/^| `\([0-9.]*\)` | `\([0-9a-f]*\)` |$/\1 \2/p' packaging/releases/README.md; }
 releases_since() { releases | sed -n "/^$1 /,\$p"; }
+# is_at_least VERSION FIRST
+is_at_least() { printf '%s\n' "$2" "$1" | sort --version-sort --check=quiet; }
 rocksdb_version() { grep -A 1 '^name = "librocksdb-sys"$' "$1/Cargo.lock"; }
 
 # unpack ARCHIVE BINARY
@@ -64,13 +67,16 @@ upgrade_from() {
     binary=$cache/$1/fleetline
     if [ ! -x "$binary" ]; then build "$2" "$binary"; fi
   fi
-  echo "== a rolling upgrade from $1"
-  FLEETLINE_OLD_BIN=$binary FLEETLINE_OLD_RELEASE=$1 .ci/run-tests.py -p fleetline-local-cluster --ignored --verbose upgrade::
-  if [[ $(releases_since "$first_with_routes") != *"$1 $2"* ]]; then return; fi
+  local method=full-stop
+  if is_at_least "$1" "$first_with_rolling_upgrade"; then method=rolling; fi
+  echo "== a $method upgrade from $1"
+  FLEETLINE_OLD_BIN=$binary FLEETLINE_OLD_RELEASE=$1 \
+    .ci/run-tests.py -p fleetline-local-cluster --ignored --verbose "upgrade::${method/-/_}::"
+  if ! is_at_least "$1" "$first_with_routes"; then return; fi
   echo "== routes, an app, a compacted topic and an upload in an upgrade from $1"
   jepsen/interop/setup.sh test
-  target/interop/venv/bin/python jepsen/interop/upgrade.py "$1" "$binary" "${CARGO_TARGET_DIR:-target}/debug/fleetline"
-  if [[ $(releases_since "$first_with_waiting_senders") != *"$1 $2"* ]]; then return; fi
+  target/interop/venv/bin/python jepsen/interop/upgrade.py "$method" "$1" "$binary" "${CARGO_TARGET_DIR:-target}/debug/fleetline"
+  if [ "$method" != rolling ]; then return; fi
   echo "== the waiting senders of a mixed fleet in an upgrade from $1"
   .ci/setup.sh '/usr/lib/postgresql/*/bin/initdb:postgresql'
   .ci/cargo build --quiet -p fleetline-jepsen --bins
@@ -80,11 +86,12 @@ upgrade_from() {
 version=${1:?which release? packaging/releases/README.md lists them}
 if [ "$version" = all ]; then
   if [ -n "$old" ]; then usage "FLEETLINE_OLD_BIN is the binary of one release: name that release instead of all"; fi
-  mapfile -t chosen < <(releases_since "$oldest_supported")
+  mapfile -t chosen < <(releases_since "$oldest_tested")
 else
   mapfile -t chosen < <(releases | awk -v version="$version" '$1 "" == version')
 fi
 if [ ${#chosen[@]} = 0 ]; then usage "there is no release $version: packaging/releases/README.md lists them"; fi
+if ! is_at_least "${chosen[0]% *}" "$oldest_tested"; then usage "the upgrade tests need release $oldest_tested or later"; fi
 
 .ci/cargo build -p fleetline --bin fleetline
 for release in "${chosen[@]}"; do upgrade_from "${release% *}" "${release#* }"; done

@@ -1,10 +1,11 @@
 """Upgrades a hub with routes, a function app, a compacted topic and an uploaded file, under traffic.
 
-    target/interop/venv/bin/python jepsen/interop/upgrade.py RELEASE OLD_BINARY NEW_BINARY
+    target/interop/venv/bin/python jepsen/interop/upgrade.py rolling|full-stop RELEASE OLD_BINARY NEW_BINARY
 
-`packaging/upgrade.sh` calls it for each release from 0.3.0 on. Three nodes of the release are upgraded one at a time,
-and then the feature level rises. Devices send the same messages in numbered rounds all the time. For every acknowledged
-round, each destination must get the same data as for the device's first round, which the old release has delivered.
+`packaging/upgrade.sh` calls it for each release from 0.3.0 on. Three nodes of the release are upgraded, one at a time
+or with a full stop, and then the feature level rises to the newest. Devices send the same messages in numbered rounds
+all the time. For every acknowledged round, each destination must get the same data as for the device's first round,
+which the old release has delivered.
 
 The destinations are paths of one HTTP server. The nodes' logs are in `target/interop/run/upgrade-RELEASE`.
 """
@@ -13,12 +14,14 @@ import argparse
 import base64
 import collections
 import contextlib
+import functools
 import http.client
 import http.server
 import itertools
 import json
 import os
 import re
+import subprocess
 import sys
 import threading
 import traceback
@@ -58,10 +61,13 @@ app = func.FunctionApp()
 
 
 @app.event_hub_message_trigger(arg_name="message", event_hub_name="messages/events", connection="Hub")
-@app.blob_output(arg_name="$return", path="latest/{deviceId}", connection="Storage")
+@app.blob_output(arg_name="$return", path="BLOB_PATH", connection="Storage")
 def store(message: func.EventHubEvent) -> str:
     return "VERSION " + message.get_body().decode()
 """
+# In 0.3.0 and today, this is the sender's blob. In 0.4.0 and 0.5.0, a field of the body overrides the sender.
+AMBIGUOUS_PATH = "latest/{deviceId}"
+SENDER_PATH = "latest/{SystemProperties.iothub-connection-device-id}"
 
 
 class Message(NamedTuple):
@@ -72,7 +78,7 @@ class Message(NamedTuple):
 
 
 MESSAGES = (
-    # In 0.3.0, `{deviceId}` in the blob's path is the sender. In 0.4.0, it is this field.
+    # The field `deviceId` must not choose the app's blob.
     Message("influxdb", '{"round": "ROUND", "temp": 20.5, "ts": 1767225600123456789, "deviceId": "other"}'),
     Message("notes", "valve closed in ROUND"),
 )
@@ -211,7 +217,10 @@ class Upgrade:
         self.counts["blobs"] = len(messages)
         self.destinations = Destinations()
         self._create_routes()
-        self._deploy_app("first")
+        self.blob_path = SENDER_PATH if self.is_strict else AMBIGUOUS_PATH
+        self._deploy_app("archive", "first", self.blob_path, "blobs")
+        if self.is_strict:
+            self._deploy_app("ambiguous", "first", AMBIGUOUS_PATH, "ambiguous")
         self.kafka = AdminClient(kafka_settings())
         topic = NewTopic(TOPIC, 1, config={"cleanup.policy": "compact"})
         self.kafka.create_topics([topic])[TOPIC].result(WAIT_S)
@@ -222,15 +231,12 @@ class Upgrade:
         # The policy of the topic after each step.
         self.policies = {"before the upgrade": self._policy()}
 
-    def run(self, binary: str) -> None:
+    def run(self, method: str, binary: str) -> None:
         """Upgrades the nodes, and raises the feature level. The app is deployed again before and after that rise."""
-        for number, node in enumerate(self.hub.nodes, 1):
-            node.stop()
-            self.traffic.wait_for_each_device()
-            node.binary = binary
-            node.start()
-            node.wait_ready()
-            self._finish_step(f"node {number} is upgraded")
+        if method == "rolling":
+            self._replace_one_at_a_time(binary)
+        else:
+            self._replace_all(binary)
         self.hub.binary = binary
         self._redeploy_app("second")
         self.hub.fleetline("cluster", "upgrade", "finish")
@@ -248,10 +254,31 @@ class Upgrade:
             yield f"the same data in {destination}", lambda name=destination: self._check_destination(name)
         yield "the compacted topic", self._check_topic
         yield "the uploaded file", self._check_file
+        if self.is_strict:
+            yield "a function whose blobs would change is paused until it is edited", self._check_paused_function
         yield "health", self._check_health
         if self.is_strict:
             # Last, because dead letters are a health issue.
             yield "inexact messages are still dead letters", self._check_dead_letters
+
+    def _replace_one_at_a_time(self, binary: str) -> None:
+        for number, node in enumerate(self.hub.nodes, 1):
+            node.stop()
+            self.traffic.wait_for_each_device()
+            node.binary = binary
+            node.start()
+            node.wait_ready()
+            self._finish_step(f"node {number} is upgraded")
+
+    def _replace_all(self, binary: str) -> None:
+        for node in self.hub.nodes:
+            node.stop()
+        for node in self.hub.nodes:
+            node.binary = binary
+            node.start()
+        for node in self.hub.nodes:
+            node.wait_ready()
+        self._finish_step("all nodes are upgraded")
 
     def _create_routes(self) -> None:
         url = self.destinations.url
@@ -267,17 +294,18 @@ class Upgrade:
         ]
         configure(routes, endpoints)
 
-    def _deploy_app(self, version: str) -> None:
-        folder = Path(self.hub.home, f"app-{version}")
+    def _deploy_app(self, name: str, version: str, blob_path: str, destination: str) -> None:
+        folder = Path(self.hub.home, f"{name}-{version}")
         folder.mkdir()
         (folder / "host.json").write_text('{"version": "2.0"}', encoding="utf-8")
-        (folder / "function_app.py").write_text(APP.replace("VERSION", version), encoding="utf-8")
+        code = APP.replace("VERSION", version).replace("BLOB_PATH", blob_path)
+        (folder / "function_app.py").write_text(code, encoding="utf-8")
         key = base64.b64encode(bytes(32)).decode()
-        storage = f"AccountName=blobs;AccountKey={key};BlobEndpoint={self.destinations.url}/blobs"
-        self.hub.deploy(str(folder), "archive", {"Storage": storage})
+        storage = f"AccountName=blobs;AccountKey={key};BlobEndpoint={self.destinations.url}/{destination}"
+        self.hub.deploy(str(folder), name, {"Storage": storage})
 
     def _redeploy_app(self, version: str) -> None:
-        self._deploy_app(version)
+        self._deploy_app("archive", version, self.blob_path, "blobs")
         until(f"a blob of the app's {version} version", lambda: version in self.destinations.app_versions, WAIT_S)
         self._finish_step(f"the app's {version} version runs")
 
@@ -333,6 +361,21 @@ class Upgrade:
         response = runner.rest(method="GET", path=self.file)
         equal((response["status"], response["body"]), (200, FILE_CONTENT), "the download")
 
+    def _check_paused_function(self) -> None:
+        def has_issue() -> bool:
+            command = [self.hub.binary, "cluster", "health", "--context", self.hub.context]
+            return "function-paused" in subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+        until("the issue function-paused", has_issue, WAIT_S)
+        last = self.traffic.rounds[-1]
+        equal(self.destinations.received("ambiguous", last), set[str](), "the blobs of the paused function")
+        self._deploy_app("ambiguous", "edited", SENDER_PATH, "ambiguous")
+
+        def has_caught_up() -> bool:
+            return all(self.destinations.received("ambiguous", name) for name in self.traffic.rounds)
+
+        until("a blob of the edited function for each round", has_caught_up, WAIT_S)
+
     def _check_health(self) -> None:
         until("`cluster health` exits with 0", lambda: self.hub.fleetline("cluster", "health"), WAIT_S)
 
@@ -352,17 +395,18 @@ def outcome_of(name: str, check: Callable[[], None]) -> Outcome:
     return Outcome(PASSED, name)
 
 
-def upgrade_and_check(hub: Hub, new_binary: str, outcomes: list[Outcome]) -> None:
+def upgrade_and_check(hub: Hub, method: str, new_binary: str, outcomes: list[Outcome]) -> None:
     """Starts the hub, upgrades it, and adds the outcome of each check."""
     hub.start()
     os.environ.update(INTEROP_CONTROL=control.serve(control.Commands(hub)), INTEROP_HUB=hub.path)
     upgrade = Upgrade(hub)
-    upgrade.run(new_binary)
+    upgrade.run(method, new_binary)
     outcomes.extend(outcome_of(name, check) for name, check in upgrade.checks())
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
+    parser.add_argument("method", choices=("rolling", "full-stop"))
     parser.add_argument("release")
     parser.add_argument("old_binary", type=os.path.abspath)
     parser.add_argument("new_binary", type=os.path.abspath)
@@ -374,7 +418,8 @@ def main() -> int:
     else:
         hub = Hub(options.old_binary, os.path.join(HOME, "run"), "tiers-cluster", HOME, f"upgrade-{options.release}")
         with contextlib.closing(hub):
-            outcomes.append(outcome_of("all steps", lambda: upgrade_and_check(hub, options.new_binary, outcomes)))
+            steps = functools.partial(upgrade_and_check, hub, options.method, options.new_binary, outcomes)
+            outcomes.append(outcome_of("all steps", steps))
     report([one._replace(name=f"upgrade from {options.release}: {one.name}") for one in outcomes])
     return int(any(outcome.status == FAILED for outcome in outcomes))
 

@@ -223,6 +223,11 @@ impl LocalCluster {
         NodeProcess::new(number, host, &self.layout.binary, place)
     }
 
+    /// The binary for commands, and for nodes that are added.
+    pub fn binary(&self) -> &Path {
+        &self.layout.binary
+    }
+
     /// Takes this binary for commands, and for nodes that are added.
     pub fn use_binary(&mut self, binary: &Path) {
         self.layout.binary = binary.to_owned();

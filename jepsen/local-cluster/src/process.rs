@@ -125,8 +125,11 @@ impl NodeAddresses {
 }
 
 impl NodeProcess {
-    /// A node that isn't started yet.
-    pub(crate) fn new(number: usize, host: usize, binary: &Path, place: Place) -> io::Result<NodeProcess> {
+    /// A node that isn't started yet. Its data directory stays as it is.
+    ///
+    /// # Errors
+    /// When no port is free.
+    pub fn new(number: usize, host: usize, binary: &Path, place: Place) -> io::Result<NodeProcess> {
         let addresses = place.addresses.map_or_else(NodeAddresses::free, Ok)?;
         Ok(NodeProcess {
             number,
@@ -193,7 +196,7 @@ impl NodeProcess {
             .args(["--mqtt-plain-listen", &self.addresses.mqtt.to_string()])
             .args(["--mqtt-listen", &self.addresses.mqtts.to_string()])
             .args(["--amqp-listen", &self.addresses.amqps.to_string()])
-            // Earlier releases ignore this variable, and would refuse the flag.
+            // Release 0.2.0, which the upgrade tests start, would refuse the flag.
             .env("FLEETLINE_KAFKA_LISTEN", "off")
             .args(arguments)
             .stdin(Stdio::null())

@@ -12,7 +12,8 @@ use crate::http::http_get;
 /// The `/status` documents of the nodes that have answered.
 pub(crate) struct NodeViews(Vec<Value>);
 
-/// Whether the node votes in a final membership of at least `count` voters. Earlier releases don't report changes.
+/// Whether the node votes in a final membership of at least `count` voters. The
+/// old releases of the upgrade tests don't report changes.
 fn votes(view: &Value, voters: &Value, is_changing: &Value, count: usize) -> bool {
     is_changing.as_bool() != Some(true)
         && voters.as_array().is_some_and(|voters| voters.len() >= count && voters.contains(&view["node"]))
@@ -28,11 +29,9 @@ impl NodeViews {
         NodeViews(addresses.iter().filter_map(read).collect())
     }
 
-    /// Release 0.1.0 doesn't report the voters of the control group.
     pub(crate) fn has_control_voters(&self, count: usize) -> bool {
         self.has_majority(count, |view| {
-            let voters = &view["control_voters"];
-            voters.is_null() || votes(view, voters, &view["control_voters_changing"], count)
+            votes(view, &view["control_voters"], &view["control_voters_changing"], count)
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use fleetline_backup::{Nodes, Refusal, create, open_backups};
+use fleetline_backup::{CreateOptions, Nodes, Refusal, create, open_backups};
 use fleetline_client::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo, Report};
 use fleetline_client::{Admin, PartitionId};
 use fleetline_local_cluster::{ClusterOptions, LocalCluster};
@@ -67,7 +67,7 @@ fn restore_after(backups: u64, reports_time: bool, flags: &[&str]) -> (u64, u64,
         let nodes = Interleaved { cluster: &cluster, admin: client.admin(), results_copied, reports_time };
         let store = open_backups(&place.parse().unwrap()).await.unwrap();
         for made_ms in 1..=backups {
-            create(&nodes, &store, None, made_ms, drop).await.unwrap();
+            create(&nodes, &store, None, made_ms, CreateOptions::default(), drop).await.unwrap();
         }
     });
 
@@ -150,7 +150,7 @@ fn retention_between_the_rounds_leaves_no_gap() {
         let client = connect(&cluster.context()).await;
         let nodes = Overtaking { cluster: Mutex::new(cluster), admin: client.admin() };
         let store = open_backups(&place.parse().unwrap()).await.unwrap();
-        let backup = create(&nodes, &store, None, 1, drop).await.unwrap().backup;
+        let backup = create(&nodes, &store, None, 1, CreateOptions::default(), drop).await.unwrap().backup;
         let (_, later) = backup.second_round().unwrap();
         assert_eq!(later.groups[&1].pieces[0].first, backup.groups[&1].last + 1);
         nodes.cluster.into_inner().unwrap()

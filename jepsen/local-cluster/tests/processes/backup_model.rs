@@ -145,7 +145,7 @@ impl Run {
         let line = self.cluster.fleetline(&["backup", "create", &self.place]).unwrap();
         let time = line.split(' ').next().unwrap().to_owned();
         let place = Path::new(&self.place);
-        let made_ms = fleetline_types::utc::parse_time(&time).unwrap();
+        let made_ms = fleetline_values::parse_time(&time).unwrap();
         let mut files = vec![place.join(format!("backups/{made_ms:014}.json"))];
         let manifest: Value = serde_json::from_slice(&fs::read(&files[0]).unwrap()).unwrap();
         for group in manifest["groups"].as_object().unwrap().values() {

@@ -20,7 +20,7 @@ const WORKFLOW: &str = r#"{"definition": {
 const REJECTED: &str = "routing:\n  routes:\n    - { name: lost, endpointNames: [nowhere] }\n";
 
 /// Writes a file, and returns its path.
-fn write(directory: &Path, name: &str, text: &str) -> String {
+pub fn write(directory: &Path, name: &str, text: &str) -> String {
     let path = directory.join(name);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, text).unwrap();
@@ -28,7 +28,7 @@ fn write(directory: &Path, name: &str, text: &str) -> String {
 }
 
 /// The first example of the manual. The files that it refers to are written to `directory`.
-fn manual_example(directory: &Path) -> &'static str {
+pub fn manual_example(directory: &Path) -> &'static str {
     write(directory, "secrets/backend.key", &format!("{KEY}\r\n"));
     write(directory, "secrets/dashboard.password", "hunter2-hunter2\n");
     write(directory, "plant/overheat/workflow.json", WORKFLOW);
@@ -236,46 +236,4 @@ fn a_restarted_node_waits_for_a_corrected_file() {
     write(directory.path(), "hub.yaml", "access: { ipRules: [] }\ndevices: { late: {} }");
     node.wait_ready().unwrap();
     assert!(export(&cluster)["devices"]["late"].is_object());
-}
-
-/// `make upgrade` runs the modules of this name.
-mod upgrade {
-    use fleetline_types::{FEATURE_LEVEL, Feature};
-
-    use super::*;
-
-    #[test]
-    #[ignore = "needs the binary of an earlier release: `make upgrade` builds it and runs this test"]
-    fn nodes_are_ready_before_the_level_rises() {
-        let old = std::env::var_os("FLEETLINE_OLD_BIN").expect("FLEETLINE_OLD_BIN names the old binary");
-        let new = fleetline_binary().unwrap();
-        let options = ClusterOptions { nodes: 3, partitions: 2 };
-        let mut cluster = LocalCluster::start_at(&options, Layout::plain(old.into())).unwrap();
-        // Release 0.1.0 lacks the command, and 0.2.0 has level 2.
-        let shown = cluster.fleetline(&["cluster", "upgrade"]).unwrap_or_default();
-        let has_hub_files = (Feature::HubFile.level()..=FEATURE_LEVEL)
-            .any(|level| shown.contains(&format!("cluster at level {level}")));
-        let file = write(cluster.root(), "hub.yaml", manual_example(cluster.root()));
-        for place in 0..3 {
-            let node = cluster.node(place);
-            node.stop().unwrap();
-            node.set_binary(&new);
-            node.start(&["--apply", &file]).unwrap();
-            node.wait_ready().unwrap();
-        }
-        cluster.use_binary(&new);
-        if !has_hub_files {
-            assert!(
-                cluster.fleetline(&["apply", &file]).unwrap_err().to_string().contains("feature level 3")
-            );
-        }
-        cluster.fleetline(&["cluster", "upgrade", "finish"]).unwrap();
-        while !cluster
-            .fleetline(&["apply", &file, "--dry-run"])
-            .is_ok_and(|plan| plan.starts_with("0 to create, 0 to update"))
-        {
-            cluster.node(0).check_alive().unwrap();
-            std::thread::sleep(Duration::from_millis(200));
-        }
-    }
 }

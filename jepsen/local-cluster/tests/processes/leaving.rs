@@ -41,7 +41,7 @@ fn commands_that_would_end_a_cluster() {
     };
     assert!(refused(&cluster, &["replace", "1", "3"]).contains("node 1 answers, so it isn't lost"));
     assert!(refused(&cluster, &["replace", "2", "3"]).contains("Add a new node first"));
-    assert!(refused(&cluster, &["remove", "--force", "3"]).contains("node 3 answers"));
+    assert!(refused(&cluster, &["decommission", "--force", "3"]).contains("node 3 answers"));
     cluster.add_node().unwrap();
     cluster.write_endpoints().unwrap();
     assert!(refused(&cluster, &["replace", "4", "2"]).contains("`fleetline cluster replace 2 4`"));
@@ -73,7 +73,7 @@ fn commands_that_would_end_a_cluster() {
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
     let leader = status["control_leader"].as_u64().unwrap();
     cluster.fleetline(&["cluster", "drain", &leader.to_string()]).unwrap();
-    cluster.fleetline(&["cluster", "remove", &leader.to_string()]).unwrap();
+    cluster.fleetline(&["cluster", "decommission", &leader.to_string()]).unwrap();
     let place = cluster.place_of(leader).unwrap();
     cluster.node(place).wait_end().unwrap();
     cluster.forget(place);

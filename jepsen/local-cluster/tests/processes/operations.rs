@@ -35,8 +35,11 @@ async fn membership_changes_under_load() {
     let added = cluster.add_node().unwrap();
     cluster.fleetline(&["cluster", "drain", "2"]).unwrap();
     wait(&mut cluster, |status| voters_without(status, 2));
-    assert!(cluster.fleetline(&["cluster", "remove", "3"]).is_err(), "a node with replicas isn't removed");
-    cluster.fleetline(&["cluster", "remove", "2"]).unwrap();
+    assert!(
+        cluster.fleetline(&["cluster", "decommission", "3"]).is_err(),
+        "a node with replicas isn't removed"
+    );
+    cluster.fleetline(&["cluster", "decommission", "2"]).unwrap();
     let removed = cluster.place_of(2).unwrap();
     let output = tokio::task::block_in_place(|| cluster.node(removed).wait_end()).unwrap();
     assert!(output.contains("node 2 was removed from cluster"), "{output}");
@@ -86,7 +89,7 @@ async fn membership_changes_under_load() {
 fn restart_in_turn(cluster: &mut LocalCluster) {
     let marker = cluster.root().join("ran");
     let mut turn = Command::new(fleetline_binary().unwrap())
-        .args(["cluster", "turn", "1", "--wait", "10m", "--", "touch", marker.to_str().unwrap()])
+        .args(["cluster", "rolling-restart", "1", "--wait", "10m", "--", "touch", marker.to_str().unwrap()])
         .env("FLEETLINE_CONTEXT", cluster.context())
         .stderr(Stdio::piped())
         .spawn()
@@ -94,7 +97,8 @@ fn restart_in_turn(cluster: &mut LocalCluster) {
     let mut log_lines = BufReader::new(turn.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(log_lines.any(|line| line.contains("node 1 has not restarted yet")));
     assert!(marker.exists());
-    let second = cluster.fleetline(&["cluster", "turn", "4", "--wait", "1s", "--", "true"]).unwrap_err();
+    let second =
+        cluster.fleetline(&["cluster", "rolling-restart", "4", "--wait", "1s", "--", "true"]).unwrap_err();
     assert!(second.to_string().contains("another node holds the restart lock"), "{second}");
 
     let place = cluster.place_of(1).unwrap();

@@ -62,7 +62,7 @@ pub fn wait_settled(cluster: &mut LocalCluster, replicas: usize) {
 
 /// Compiles the libraries that make syncs slow or fail, and that block connections. Returns the variables that load them.
 /// `jepsen/run/src/episodes/intercept.rs` and `firewall.c` describe the files that control them.
-fn fault_libraries(root: &Path) -> impl Fn(&Path) -> Vec<String> + use<> {
+pub fn fault_libraries(root: &Path) -> impl Fn(&Path) -> Vec<String> + use<> {
     let library = root.join("faults.so");
     let compiled = Command::new("cc")
         .current_dir(env!("CARGO_MANIFEST_DIR"))

@@ -3,7 +3,8 @@
 use std::process::Command;
 use std::time::Duration;
 
-use fleetline_client::{NodeId, PlacementAdmin};
+use fleetline_client::NodeId;
+use fleetline_client::model::ClusterChange;
 use fleetline_local_cluster::{ClusterOptions, LocalCluster, SharedJournal, fleetline_binary, http_get};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -140,19 +141,15 @@ async fn only_one_of_two_concurrent_drains_begins() {
     block_in_place(|| cluster.wait_replicated(3).unwrap());
     let client = connect(&cluster.context()).await;
     let admin = client.admin();
-    while admin.metadata().await.unwrap().release.level < fleetline_types::Feature::CheckedDrains.level() {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
     // Neither node leads the control group, so no response is lost to a change of its leader.
     let leader = admin.metadata().await.unwrap().control_leader;
     let nodes: Vec<NodeId> = (1..=4).map(NodeId).filter(|node| Some(*node) != leader).collect();
-    let placement = PlacementAdmin::new(&admin);
-    let (refused, error) =
-        match tokio::join!(placement.drain(nodes[0], false), placement.drain(nodes[1], false)) {
-            (Ok(()), Err(error)) => (nodes[1], error),
-            (Err(error), Ok(())) => (nodes[0], error),
-            results => panic!("{results:?}"),
-        };
+    let drain = |node, fewer_replicas| admin.change(ClusterChange::Drain { node, fewer_replicas });
+    let (refused, error) = match tokio::join!(drain(nodes[0], false), drain(nodes[1], false)) {
+        (Ok(()), Err(error)) => (nodes[1], error),
+        (Err(error), Ok(())) => (nodes[0], error),
+        results => panic!("{results:?}"),
+    };
     assert!(error.to_string().contains("--fewer-replicas"), "{error}");
-    placement.drain(refused, true).await.unwrap();
+    drain(refused, true).await.unwrap();
 }

@@ -132,7 +132,7 @@ fn a_recovery_updates_the_spare() {
     assert!(read.contains("first") && read.contains("third"), "{read}");
 }
 
-/// Release 0.3.0 recovers and trims without updating the spare copy.
+/// The data directory of release 0.3.0 can have a spare copy from before a recovery or a trim.
 #[test]
 fn a_stale_spare_is_not_used() {
     let root = tempfile::tempdir().unwrap();

@@ -32,15 +32,15 @@ pub fn rotate_ca(cluster: &mut LocalCluster, place: usize) {
     let trusted = || std::fs::read_to_string(written.join("authority.pem")).unwrap().matches("BEGIN").count();
     let former_key = key();
     for (step, next) in [("begin", "cluster ca use"), ("use", "cluster ca finish")] {
-        cluster.fleetline(&["cluster", "authority", step]).unwrap();
+        cluster.fleetline(&["cluster", "ca", step]).unwrap();
         while trusted() < 2 || (step == "use" && key() == former_key) {
             std::thread::sleep(POLL_INTERVAL);
         }
-        while !cluster.fleetline(&["cluster", "authority"]).unwrap().contains(next) {
+        while !cluster.fleetline(&["cluster", "ca"]).unwrap().contains(next) {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
-    cluster.fleetline(&["cluster", "authority", "finish"]).unwrap();
+    cluster.fleetline(&["cluster", "ca", "finish"]).unwrap();
     while trusted() > 1 {
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -62,7 +62,7 @@ fn rights_are_taken_back() {
     std::fs::copy(cluster.context().join("endpoints"), stolen.join("endpoints")).unwrap();
     with(&cluster, &stolen, &["cluster", "status"]).unwrap();
 
-    cluster.fleetline(&["cluster", "expel", "3"]).unwrap();
+    cluster.fleetline(&["cluster", "evict", "3"]).unwrap();
     let output = cluster.node(place).wait_end().unwrap();
     assert!(output.contains("node 3 was removed from cluster"), "{output}");
     cluster.forget(place);
@@ -111,9 +111,9 @@ fn another_authority() {
     for (step, next, trusted) in
         [("begin", "cluster ca use", 2), ("use", "cluster ca finish", 2), ("finish", "cluster ca begin", 1)]
     {
-        cluster.fleetline(&["cluster", "authority", step]).unwrap();
+        cluster.fleetline(&["cluster", "ca", step]).unwrap();
         loop {
-            let rotation = cluster.fleetline(&["cluster", "authority"]).unwrap();
+            let rotation = cluster.fleetline(&["cluster", "ca"]).unwrap();
             let is_renewed = step == "begin" || key(&written) != key(&old);
             if rotation.contains(next) && certificates(&authority()) == trusted && is_renewed {
                 break;

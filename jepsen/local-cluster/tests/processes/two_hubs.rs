@@ -101,7 +101,7 @@ fn a_restored_node_waits_until_the_old_nodes_are_stopped() {
     run_at(&mut cluster, 1, &["cluster", "resume"]).unwrap();
 }
 
-/// Scripts of earlier releases resume a restored hub in order to stop the old nodes.
+/// A script can resume a restored hub in order to stop the old nodes.
 #[test]
 fn resuming_beside_old_nodes_warns_a_script_and_stops_them() {
     let (mut cluster, device) = start();

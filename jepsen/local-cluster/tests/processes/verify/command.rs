@@ -6,13 +6,14 @@ use std::process::{Child, Command};
 use std::thread::sleep;
 use std::time::Duration;
 
-use fleetline_local_cluster::{LocalCluster, NodeAddresses, fleetline_binary};
+use fleetline_local_cluster::{LocalCluster, NodeAddresses};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// It is killed when dropped.
 pub struct Verify {
     child: Child,
+    binary: PathBuf,
     pub folder: PathBuf,
 }
 
@@ -34,7 +35,8 @@ impl Verify {
         let temporary = cluster.root().join(machine);
         fs::create_dir_all(&temporary).unwrap();
         let folder = tempfile::tempdir_in(cluster.root()).unwrap().keep();
-        let child = Command::new(fleetline_binary().unwrap())
+        let binary = cluster.binary().to_owned();
+        let child = Command::new(&binary)
             .args(["verify", "--json", "--duration", "1d", "--final-timeout", "1d", "--results"])
             .arg(&folder)
             .args(options.split_whitespace())
@@ -44,7 +46,7 @@ impl Verify {
             .stderr(File::create(folder.join("stderr")).unwrap())
             .spawn()
             .unwrap();
-        Verify { child, folder }
+        Verify { child, binary, folder }
     }
 
     /// Starts a run, and waits until its whole workload works.
@@ -116,7 +118,7 @@ impl Verify {
         let summary: Value = serde_json::from_str(&self.read("stdout")).unwrap();
         assert_eq!(summary["verdict"], verdict);
         assert_eq!(self.read("summary.json"), self.read("stdout"));
-        let mut check = Command::new(fleetline_binary().unwrap());
+        let mut check = Command::new(&self.binary);
         check.args(["verify", "check", "history.jsonl", "--json", "--report", "again.html"]);
         let again = check.current_dir(&self.folder).output().unwrap();
         assert_eq!(
