@@ -236,7 +236,7 @@ mod tests {
         );
         assert!(
             lines[1].contains(
-                "b.yaml:4 is written for an earlier release: function-apps.old.compatibility: delete"
+                "b.yaml:4 is written for an earlier release: function-apps.old.compatibility: make the edits"
             ),
             "{lines:?}"
         );
