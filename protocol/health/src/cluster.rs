@@ -95,7 +95,7 @@ fn node_away(seen: &Cluster<'_>, lost: &LostMajorities, node: NodeId) -> Finding
     let most = held.map(|(_, _, replicas)| replicas.len()).max();
     let takers = metadata.nodes.iter().filter(|info| !info.draining && !away.contains(&info.node)).count();
     let todo = if lost.needs(node) {
-        let command = if lost.can_recover_online(seen) { "cluster recover" } else { "recover" };
+        let command = if lost.can_recover_online() { "cluster recover" } else { "recover" };
         format!(
             "start it, because a group has no majority without it. If it is permanently lost, only `fleetline {command}` \
              helps; the issue about the missing leader has the steps"
@@ -142,13 +142,8 @@ fn replicas_missing(seen: &Cluster<'_>, lost: &LostMajorities) -> Option<Finding
     Some(Finding::new("replicas-missing", State::Degraded, what, todo))
 }
 
-/// The health issues of nodes, leaders and replicas, the worst first.
-pub fn cluster(seen: &Cluster<'_>) -> Vec<Finding> {
-    cluster_with_voters(seen, &Voters::new())
-}
-
-/// Like [`cluster`], for a caller that knows the voters of more groups. The voters of the other groups are estimated.
-pub fn cluster_with_voters(seen: &Cluster<'_>, voters: &Voters) -> Vec<Finding> {
+/// The health issues of nodes, leaders and replicas, the worst first. The voters of the groups that `voters` lacks are estimated.
+pub fn cluster(seen: &Cluster<'_>, voters: &Voters) -> Vec<Finding> {
     let lost = LostMajorities::find(seen, voters);
     let mut findings = Vec::from_iter(control_without_leader(seen, &lost));
     findings.extend(partitions_without_leader(seen, &lost));
@@ -251,7 +246,7 @@ mod tests {
         for (silent, partitions, is_whole, expected) in table {
             let silent: Vec<NodeId> = silent.iter().copied().map(NodeId).collect();
             let seen = Cluster { metadata: &metadata, partitions: &partitions, silent: &silent, is_whole };
-            let found = cluster(&seen);
+            let found = cluster(&seen, &Voters::new());
             let ids: Vec<&str> = found.iter().map(|finding| finding.id.as_str()).collect();
             assert_eq!(ids, expected, "{silent:?}: {found:?}");
         }
@@ -267,8 +262,10 @@ mod tests {
             info(1, Some(1), &[1, 2, 3], 0),
             info(topics.0, None, &[1], 0),
         ]);
-        let found =
-            cluster(&Cluster { metadata: &metadata, partitions: &partitions, silent: &[], is_whole: true });
+        let found = cluster(
+            &Cluster { metadata: &metadata, partitions: &partitions, silent: &[], is_whole: true },
+            &Voters::new(),
+        );
         let ids: Vec<&str> = found.iter().map(|finding| finding.id.as_str()).collect();
         assert_eq!(ids, ["partition-without-leader", "replicas-missing"]);
     }
@@ -291,28 +288,17 @@ mod tests {
         nodes: u64,
         down: &[u64],
         control: &[u64],
-        partition: (&[u64], &[u64]),
-    ) -> BTreeMap<String, String> {
-        remedies_at(4, nodes, down, control, partition)
-    }
-
-    fn remedies_at(
-        level: u32,
-        nodes: u64,
-        down: &[u64],
-        control: &[u64],
         (placed, voters): (&[u64], &[u64]),
     ) -> BTreeMap<String, String> {
         let ids = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
         let mut metadata = metadata(nodes, Some(1));
-        metadata.release.level = level;
         (metadata.partitions, metadata.leaders) = (1, vec![(PartitionId(0), None, ids(placed))]);
         let partitions = BTreeMap::from([info(0, voters.first().copied(), voters, 0)]);
         let seen =
             Cluster { metadata: &metadata, partitions: &partitions, silent: &ids(down), is_whole: true };
         let known = Voters::from([(GroupId::CONTROL, ids(control).into_iter().collect())]);
         let key = |found: &Finding| if found.subject.is_empty() { &found.id } else { &found.subject }.clone();
-        cluster_with_voters(&seen, &known).into_iter().map(|found| (key(&found), found.todo)).collect()
+        cluster(&seen, &known).into_iter().map(|found| (key(&found), found.todo)).collect()
     }
 
     /// Node 1 still believes that it leads. After `dead_after`, the placement names nodes that never get the data.
@@ -320,15 +306,24 @@ mod tests {
     fn a_group_without_a_majority_gets_only_the_remedies_that_work() {
         const PARTITION: &str = "partition-without-leader";
         const CONTROL: &str = "control-without-leader";
+        const ONLINE: &str = "`fleetline cluster recover`";
         let (three, five) = (&[1, 2, 3][..], &[1, 2, 3, 4, 5][..]);
         type Ids<'a> = &'a [u64];
         type Row<'a> = (u64, Ids<'a>, Ids<'a>, (Ids<'a>, Ids<'a>), &'a [&'a str], &'a str);
-        let table: [Row<'_>; 9] = [
-            (5, &[2, 3], five, (three, three), &[PARTITION], "--with 1.json 4.json 5.json`"),
+        let table: [Row<'_>; 10] = [
+            (5, &[2, 3], five, (three, three), &[PARTITION], ONLINE),
             (5, &[2, 3], five, (&[1, 4, 5], three), &[PARTITION], "Start nodes 2 and 3;"),
-            (4, &[2, 3], &[1, 2, 4], (three, three), &[PARTITION], "stop nodes 1 and 4,"),
+            (4, &[2, 3], &[1, 2, 4], (three, three), &[PARTITION], ONLINE),
             (4, &[2, 3], three, (three, three), &[CONTROL, PARTITION], "--with 1.json 4.json`"),
-            (2, &[2], &[1], (&[2], &[]), &[PARTITION], "stop node 1, run `fleetline recover --data DIR`"),
+            (2, &[2], &[1], (&[2], &[]), &[PARTITION], ONLINE),
+            (
+                2,
+                &[2],
+                &[2],
+                (&[2], &[]),
+                &[CONTROL, PARTITION],
+                "stop node 1, run `fleetline recover --data DIR`",
+            ),
             (3, &[2], three, (&[2], &[]), &[PARTITION], "Partition 0 has no copy on a running node"),
             (3, &[2], three, (&[3], &[]), &[PARTITION], "Start node 2;"),
             (5, &[2, 3], three, (&[1, 4, 5], &[1, 4, 5]), &[CONTROL], "Start nodes 2 and 3;"),
@@ -338,8 +333,9 @@ mod tests {
             let found = remedies(nodes, down, control, partition);
             assert_eq!(found.len(), issues.len() + down.len(), "{found:#?}");
             assert!(issues.iter().all(|id| found[*id].contains(part)), "{part}: {found:#?}");
+            let command = if issues.contains(&CONTROL) { "`fleetline recover" } else { ONLINE };
             for todo in found.values() {
-                assert!(todo.contains("`fleetline recover"), "{found:#?}");
+                assert!(todo.contains(command), "{found:#?}");
                 assert!(!["replace", "rebuil", "wait"].iter().any(|word| todo.contains(word)), "{found:#?}");
             }
         }
@@ -349,7 +345,7 @@ mod tests {
     fn partitions_are_recovered_online_while_the_control_group_has_its_majority() {
         let (three, five) = (&[1, 2, 3][..], &[1, 2, 3, 4, 5][..]);
         for (control, command) in [(five, "`fleetline cluster recover`"), (three, "`fleetline recover")] {
-            let found = remedies_at(5, 5, &[2, 3], control, (three, three));
+            let found = remedies(5, &[2, 3], control, (three, three));
             assert!(found.len() >= 3 && found.values().all(|todo| todo.contains(command)), "{found:#?}");
         }
     }

@@ -29,13 +29,14 @@ mod redundancy;
 mod restored;
 mod retained;
 mod two_hubs;
+mod upgrade;
 
 use serde::{Deserialize, Serialize};
 
 pub use backup::backup;
 pub use certificate::{Certificate, device_authority};
 pub use client_certificate::ClientCertificate;
-pub use cluster::{Cluster, cluster, cluster_with_voters, no_changes};
+pub use cluster::{Cluster, cluster, no_changes};
 pub use issue_timer::Watch;
 pub use leadership::{blame_cut_links, cut_link, in_maintenance, is_caused_by_cut_link};
 pub use lost_majority::Voters;
@@ -51,6 +52,7 @@ pub use retained::retained_limit;
 pub use two_hubs::{
     called_by_other_cluster, founded_beside_old_nodes, other_hub_at_address, restored_beside_old_nodes,
 };
+pub use upgrade::{level_too_low, setting_not_migrated};
 
 /// How bad it is.
 #[derive(

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleetline_types::{Feature, GroupId, NodeId, PartitionId};
+use fleetline_types::{GroupId, NodeId, PartitionId};
 
 use crate::Cluster;
 
@@ -60,8 +60,8 @@ impl LostMajorities {
     }
 
     /// Whether the partitions can be recovered while the hub runs.
-    pub(crate) fn can_recover_online(&self, seen: &Cluster<'_>) -> bool {
-        self.control.is_none() && Feature::PartitionRecovery.is_enabled_at(seen.metadata.release.level)
+    pub(crate) fn can_recover_online(&self) -> bool {
+        self.control.is_none()
     }
 
     /// Whether a group without a majority waits for this node.
@@ -75,7 +75,7 @@ pub(crate) fn remedy(seen: &Cluster<'_>, lost: &LostMajorities, missed: &BTreeSe
     let away = seen.away();
     let nodes = seen.metadata.nodes.iter().map(|info| info.node);
     let survivors: BTreeSet<NodeId> = nodes.filter(|node| !away.contains(node)).collect();
-    let recovery = if lost.can_recover_online(seen) {
+    let recovery = if lost.can_recover_online() {
         "run `fleetline cluster recover`, while the other partitions keep serving".to_owned()
     } else if survivors.len() > 1 {
         let surveys: Vec<String> = survivors.iter().map(|node| format!("{}.json", node.0)).collect();

@@ -1,23 +1,21 @@
 //! Decides which health issues are notices. A notice is listed, but changes no exit code and fires no alert.
 //!
 //! An issue is a failure if something fails now, or will fail soon unless an operator acts. All other issues are notices.
-//!
-//! Nodes classify their own issues. The CLI and the console classify all reports again, because nodes of release 0.4.0 and
-//! earlier report every notice as degraded.
 
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 18] = [
+const NOTICES: [&str; 19] = [
     // Advice about the configuration.
     "called-by-other-cluster",
     "cluster-key-differs",
     "device-authority-ends",
     "device-authority-unverified",
+    "function-binding-outdated",
+    "hub-file-outdated",
     "memory-tight",
     "no-room-for-rebuild",
     "no-spare-copy",
-    "policy-will-widen",
     "releases-differ",
     "short-key",
     "uploads-one-copy",
@@ -41,7 +39,7 @@ const USAGE_FAILURE_PERCENT: u64 = 95;
 impl Finding {
     /// The same issue, with the state [`State::Notice`] if its ID is always a notice.
     #[must_use]
-    pub fn classified(mut self) -> Finding {
+    pub(crate) fn classified(mut self) -> Finding {
         if NOTICES.contains(&self.id.as_str()) {
             self.state = State::Notice;
         }

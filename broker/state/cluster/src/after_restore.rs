@@ -11,10 +11,10 @@ use fleetline_types::{NodeId, PartitionId};
 
 use crate::ControlState;
 use crate::state::{
-    FIRST_VOTERS_PREFIX, HUB_PREFIX, HubSetting, Member, Placement, ROUTING_SETTING, decode_member,
-    decode_placement, encode_hub_setting, encode_member, encode_placement, encode_settings, key_u64,
-    routing_after_rise,
+    FIRST_VOTERS_PREFIX, HUB_PREFIX, HubSetting, Member, Placement, decode_member, decode_placement,
+    encode_hub_setting, encode_member, encode_placement, encode_settings, key_u64,
 };
+use crate::upgrade_delay;
 
 /// The settings that only control access.
 const OF_RIGHTS: [&str; 14] = [
@@ -52,23 +52,6 @@ pub fn take_rights(state: &mut ControlState, later: &ControlState) -> Vec<(Vec<u
     rows
 }
 
-/// Raises the feature level in `state`, and changes the hub settings as the command for that does. Returns the rows that replace
-/// the stored rows. The restored node is the only member, so no other node must support the level.
-pub fn upgrade_to(state: &mut ControlState, to: u32) -> Vec<(Vec<u8>, Bytes)> {
-    let routing = routing_after_rise(state, to).map(|value| replace_setting(state, ROUTING_SETTING, value));
-    routing.into_iter().chain(raise_level(state, to)).collect()
-}
-
-/// Raises only the feature level in `state`, unless it has that level. Returns the row that replaces the stored row. A restore
-/// calls [`upgrade_to`].
-pub fn raise_level(state: &mut ControlState, to: u32) -> Option<(Vec<u8>, Bytes)> {
-    if state.settings.feature_level >= to {
-        return None;
-    }
-    state.settings.feature_level = to;
-    Some(settings_row(state))
-}
-
 fn settings_row(state: &ControlState) -> (Vec<u8>, Bytes) {
     (b"settings".to_vec(), encode_settings(&state.settings))
 }
@@ -101,9 +84,10 @@ pub fn placed_partition(kind: KeyKind, key: &[u8]) -> Option<PartitionId> {
     u32::try_from(id).ok().map(PartitionId)
 }
 
-/// Whether a hub setting names nodes that may or must lead. A restored hub has other nodes.
-fn is_leader_choice(name: &[u8]) -> bool {
-    [ControlState::MAINTENANCE_SETTING, ControlState::PINNED_LEADERS_SETTING]
+/// Whether a hub setting describes the nodes of the original hub: which of them may or must lead, and since when they support
+/// the next feature level. A restored hub has other nodes.
+fn describes_nodes(name: &[u8]) -> bool {
+    [ControlState::MAINTENANCE_SETTING, ControlState::PINNED_LEADERS_SETTING, upgrade_delay::SETTING]
         .map(str::as_bytes)
         .contains(&name)
 }
@@ -130,7 +114,7 @@ pub fn renew(kind: KeyKind, key: &[u8], row: &Bytes, node: NodeId) -> Result<Opt
         }
         KeyKind::JoinToken => None,
         KeyKind::Setting if key.starts_with(FIRST_VOTERS_PREFIX) => None,
-        KeyKind::Setting if key.strip_prefix(HUB_PREFIX).is_some_and(is_leader_choice) => None,
+        KeyKind::Setting if key.strip_prefix(HUB_PREFIX).is_some_and(describes_nodes) => None,
         _ => Some(row.clone()),
     })
 }
@@ -174,6 +158,15 @@ mod tests {
         assert_eq!((back.settings.authority_pem.as_str(), &back.hub), ("new", &state.hub));
         let values: Vec<&[u8]> = back.hub.values().map(|setting| &setting.value[..]).collect();
         assert_eq!(values, [&b"revoked"[..], b"new key", b"then"]);
+    }
+
+    #[test]
+    fn a_restore_restarts_the_upgrade_delay() {
+        let mut state = ControlState::default();
+        for (name, is_kept) in [(upgrade_delay::SETTING, false), ("routing", true)] {
+            let (key, row) = replace_setting(&mut state, name, "6 1000".into());
+            assert_eq!(renew(KeyKind::Setting, &key, &row, NodeId(1)).unwrap().is_some(), is_kept);
+        }
     }
 
     /// One of two nodes is left, with all partitions. It no longer drains.

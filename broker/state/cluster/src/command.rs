@@ -9,9 +9,7 @@
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader, Writer};
-use fleetline_types::{Feature, NodeId, PartitionId, TimestampMs};
-
-use crate::reply::ControlError;
+use fleetline_types::{NodeId, PartitionId, TimestampMs};
 
 /// Bytes of a name or address.
 const TEXT_BYTES_MAX: usize = 1024;
@@ -19,7 +17,7 @@ const TEXT_BYTES_MAX: usize = 1024;
 const PEM_BYTES_MAX: usize = 16 << 10;
 /// Bytes of a hub setting; it is part of a log entry's head.
 pub const HUB_SETTING_BYTES_MAX: usize = 48 << 10;
-/// Bytes of a hub setting that travels beside the entry's head, from feature level 2 on.
+/// Bytes of a hub setting that travels beside the entry's head.
 pub const LARGE_SETTING_BYTES_MAX: usize = 1 << 20;
 /// The kind of command that has it.
 const LARGE_SETTING: u8 = 12;
@@ -62,7 +60,7 @@ pub enum ControlCommand {
         /// Whether it shall be empty.
         draining: bool,
     },
-    /// Begins to empty a node, unless that would cost copies without the operator's consent. From feature level 4 on.
+    /// Begins to empty a node, unless that would cost copies without the operator's consent.
     Drain {
         /// The node to empty.
         node: NodeId,
@@ -116,6 +114,12 @@ pub enum ControlCommand {
         /// To this level.
         to: u32,
     },
+    /// Raises the feature level, but leaves the setting `routing` as it is. [`ControlCommand::RaiseFeatureLevel`] is refused
+    /// if the hub's settings have no room for the options that it adds to old endpoints.
+    RaiseWithoutRouting {
+        /// The new level.
+        to: u32,
+    },
     /// Sets how long and how much of each partition's stream is kept.
     SetRetention {
         /// Milliseconds.
@@ -123,7 +127,7 @@ pub enum ControlCommand {
         /// Bytes per partition.
         bytes: u64,
     },
-    /// Sets the replication factor. From feature level 4 on.
+    /// Sets the replication factor.
     SetReplicas {
         /// 1, 3 or 5.
         replicas: u32,
@@ -150,6 +154,7 @@ fleetline_types::debug_without_secrets!(enum ControlCommand {
     PlacementReached { partition, epoch },
     CreateToken { id, expires, now },
     RaiseFeatureLevel { to },
+    RaiseWithoutRouting { to },
     SetRetention { time_ms, bytes },
     SetReplicas { replicas },
     PutHubSetting { name, expected_version },
@@ -194,6 +199,9 @@ impl ControlCommand {
             ControlCommand::RaiseFeatureLevel { to } => {
                 w.u8(8).varint(u64::from(*to));
             }
+            ControlCommand::RaiseWithoutRouting { to } => {
+                w.u8(15).varint(u64::from(*to));
+            }
             ControlCommand::PlacementReached { partition, epoch } => {
                 w.u8(10).varint(u64::from(partition.0)).varint(*epoch);
             }
@@ -210,46 +218,17 @@ impl ControlCommand {
         out.into()
     }
 
-    /// Head and body of its entry, for a cluster of this feature level. A hub setting that no head holds is the body.
-    ///
-    /// # Errors
-    /// When there may be nodes that can't read it.
-    pub fn encode_entry(&self, feature_level: u32) -> Result<(Bytes, Bytes), ControlError> {
+    /// Head and body of its entry. A hub setting that is too large for a head is the body.
+    pub fn encode_entry(&self) -> (Bytes, Bytes) {
         match self {
-            ControlCommand::PutHubSetting { name, value, .. }
-                if value.len() > HUB_SETTING_BYTES_MAX
-                    && !Feature::LargeSettings.is_enabled_at(feature_level) =>
-            {
-                Err(ControlError::Refused(format!(
-                    "hub setting {name:?} has {} bytes, but at most {HUB_SETTING_BYTES_MAX} are \
-                     allowed until the cluster upgrade is finished (fleetline cluster upgrade)",
-                    value.len()
-                )))
-            }
             ControlCommand::PutHubSetting { name, value, expected_version }
                 if value.len() > HUB_SETTING_BYTES_MAX =>
             {
                 let mut out = vec![1, LARGE_SETTING];
                 Writer::new(&mut out).text(name).varint(*expected_version);
-                Ok((out.into(), value.clone()))
+                (out.into(), value.clone())
             }
-            ControlCommand::SetReplicas { .. }
-                if !Feature::ReplicationFactor.is_enabled_at(feature_level) =>
-            {
-                Err(ControlError::Refused(
-                    "changing the replication factor needs feature level 4: upgrade all nodes, and then run \
-                     `fleetline cluster upgrade finish`"
-                        .to_owned(),
-                ))
-            }
-            ControlCommand::Drain { .. } if !Feature::CheckedDrains.is_enabled_at(feature_level) => {
-                Err(ControlError::Refused(
-                    "a drain that the cluster checks needs feature level 4: upgrade all nodes, and then run \
-                     `fleetline cluster upgrade finish`"
-                        .to_owned(),
-                ))
-            }
-            other => Ok((other.encode(), Bytes::new())),
+            other => (other.encode(), Bytes::new()),
         }
     }
 
@@ -318,6 +297,7 @@ impl ControlCommand {
             },
             13 => ControlCommand::SetReplicas { replicas: r.varint_u32("replicas")? },
             14 => ControlCommand::Drain { node: node(&mut r)?, fewer_replicas: r.flag("fewer replicas")? },
+            15 => ControlCommand::RaiseWithoutRouting { to: r.varint_u32("feature level")? },
             kind => return Err(DecodeError::UnknownKind { what: "control command", found: u32::from(kind) }),
         };
         r.finish("control command")?;
@@ -370,8 +350,7 @@ pub(crate) mod tests {
             expected_version: 300,
         };
         for (bytes, is_beside) in [(HUB_SETTING_BYTES_MAX, false), (HUB_SETTING_BYTES_MAX + 1, true)] {
-            assert_eq!(put(bytes).encode_entry(1).is_err(), is_beside, "the previous release can't read it");
-            let (head, body) = put(bytes).encode_entry(2).unwrap();
+            let (head, body) = put(bytes).encode_entry();
             assert_eq!(!body.is_empty(), is_beside);
             assert_eq!(ControlCommand::decode_entry(&head, &body).unwrap(), put(bytes));
             assert!(ControlCommand::decode_entry(&head[..head.len() - 1], &body).is_err());
@@ -400,6 +379,7 @@ pub(crate) mod tests {
             },
             ControlCommand::PlacementReached { partition: PartitionId(3), epoch: 10 },
             ControlCommand::RaiseFeatureLevel { to: 2 },
+            ControlCommand::RaiseWithoutRouting { to: 5 },
             ControlCommand::SetReplicas { replicas: 5 },
             ControlCommand::Drain { node: NodeId(1), fewer_replicas: true },
             ControlCommand::SetRetention { time_ms: 1000, bytes: 1 << 40 },

@@ -4,22 +4,19 @@
 //! version u8 = 2 | milliseconds since 1970, varint | the head of the command, which has version 1
 //! ```
 //!
-//! The proposing node adds the time from feature level 4 on. Applying an entry ignores it.
+//! The proposing node adds the time, and applying an entry ignores it. Entries that were written below feature level 4 have none.
 
 use bytes::Bytes;
 use fleetline_codec::{DecodeError, Reader, Writer};
-use fleetline_types::{Feature, TimestampMs};
+use fleetline_types::TimestampMs;
 
 const VERSION: u8 = 2;
 
-/// Adds the time to the head of an entry, if all nodes of a cluster at this feature level can read it.
-pub fn add(head: Bytes, time: TimestampMs, feature_level: u32) -> Bytes {
-    if !Feature::EntryTimes.is_enabled_at(feature_level) {
-        return head;
-    }
+/// Adds the time to the head of an entry.
+pub fn add(head: &[u8], time: TimestampMs) -> Bytes {
     let mut out = vec![VERSION];
     Writer::new(&mut out).varint(time.0);
-    out.extend_from_slice(&head);
+    out.extend_from_slice(head);
     out.into()
 }
 
@@ -42,8 +39,7 @@ mod tests {
     #[test]
     fn stored_form() {
         let head = ControlCommand::RaiseFeatureLevel { to: 5 }.encode();
-        assert_eq!(add(head.clone(), TimestampMs(300), 3), head, "release 0.3.0 can't read a time");
-        let timed = add(head.clone(), TimestampMs(300), 4);
+        let timed = add(&head, TimestampMs(300));
         assert_eq!(timed[..], [2, 0xac, 0x02, 1, 8, 5]);
         assert_eq!(split(&timed).unwrap(), (Some(TimestampMs(300)), &head[..]));
         assert_eq!(split(&head).unwrap(), (None, &head[..]));
@@ -55,8 +51,8 @@ mod tests {
         for bytes in [1, HUB_SETTING_BYTES_MAX + 1] {
             let value = vec![7; bytes].into();
             let put = ControlCommand::PutHubSetting { name: "a".into(), value, expected_version: 3 };
-            let (head, body) = put.encode_entry(4).unwrap();
-            assert_eq!(ControlCommand::decode_entry(&add(head, TimestampMs(9), 4), &body).unwrap(), put);
+            let (head, body) = put.encode_entry();
+            assert_eq!(ControlCommand::decode_entry(&add(&head, TimestampMs(9)), &body).unwrap(), put);
         }
     }
 }

@@ -1,83 +1,182 @@
-//! Decides when the cluster's feature level rises automatically.
+//! The commands that raise the cluster's feature level: first the migrations of hub settings, and then the rise.
 //!
-//! The control group's leader (in `broker/node`) calls this module and proposes the result. A rollback to the
-//! previous release works until the level rises. The level therefore rises only after a delay (the option
-//! `upgrade_after`) that starts when the last node supports it. `fleetline cluster upgrade finish` skips the delay.
+//! `broker/node` proposes [`next_command`] until the level is reached. Each command follows from the state alone, so any node can
+//! continue after a crash.
 //!
-//! The leader measures the delay with its monotonic clock, not the wall clock. A new leader restarts the delay.
+//! A hub below [`LEVEL_MIN`] serves no clients, so nothing may block its rise:
+//! - Members that haven't registered with that level are announced with it. Their release can't rejoin the cluster anyway.
+//! - A setting that has no room for its migration stays as it is, and is listed in [`UNMIGRATED_SETTING`] for a health issue.
+//!
+//! Not here: the migrations (`protocol/settings`), and when the level rises automatically (`upgrade_delay`).
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use fleetline_types::LEVEL_MIN;
 
-use crate::state::ControlState;
+use crate::state::{ROUTING_SETTING, lenient_routing};
+use crate::{ControlCommand, ControlError, ControlState, HUB_SETTING_BYTES_MAX, Member};
 
-impl ControlState {
-    /// The highest feature level that all nodes know; the cluster's own when there are none.
-    pub fn level_known_by_all(&self) -> u32 {
-        let known = self.nodes.values().map(|member| member.feature_level).min();
-        known.unwrap_or(self.settings.feature_level)
+/// The hub setting that lists the settings that had no room for their migration, each with its version at that time: `routing:7`.
+/// A restore keeps it, like the settings that it names.
+pub const UNMIGRATED_SETTING: &str = "unmigrated-settings";
+
+/// The first level at which a setting may exceed [`HUB_SETTING_BYTES_MAX`]. The rise to it changes nothing else.
+const LARGE_SETTINGS_LEVEL: u32 = 2;
+
+/// The next command on the way to the level `to`, or `None` if the cluster has that level. `migrations` are the settings that must
+/// still be written, in this order.
+///
+/// # Errors
+/// If a hub that serves clients has no room for a migration.
+pub fn next_command(
+    state: &ControlState,
+    to: u32,
+    migrations: Vec<(String, Vec<u8>)>,
+) -> Result<Option<ControlCommand>, ControlError> {
+    let level = state.settings.feature_level;
+    if level >= to {
+        return Ok(None);
     }
+    if let Some(member) = state.nodes.values().find(|member| member.feature_level < LEVEL_MIN) {
+        let Member { disk_id, client_address, peer_address, zone, .. } = member.clone();
+        return Ok(Some(ControlCommand::AddNode {
+            disk_id,
+            client_address,
+            peer_address,
+            zone,
+            feature_level: LEVEL_MIN,
+        }));
+    }
+    if level < LARGE_SETTINGS_LEVEL && migrations.iter().any(|(_, value)| value.len() > HUB_SETTING_BYTES_MAX)
+    {
+        return Ok(Some(ControlCommand::RaiseFeatureLevel { to: LARGE_SETTINGS_LEVEL }));
+    }
+    for (name, value) in migrations {
+        if state.has_room_for(&name, &value) {
+            return Ok(Some(state.to_put(&name, value)));
+        }
+        if level >= LEVEL_MIN {
+            return Err(ControlError::Refused(format!(
+                "the hub setting {name:?} is too large for its migration to feature level {to}: remove unused entries or apps"
+            )));
+        }
+        if let Some(command) = to_list_as_unmigrated(state, &name) {
+            return Ok(Some(command));
+        }
+    }
+    if lenient_routing(state).is_some_and(|routing| !state.has_room_for(ROUTING_SETTING, &routing)) {
+        let listed = to_list_as_unmigrated(state, ROUTING_SETTING);
+        return Ok(listed.or(Some(ControlCommand::RaiseWithoutRouting { to })));
+    }
+    Ok(Some(ControlCommand::RaiseFeatureLevel { to }))
 }
 
-/// Since when all nodes know the levels to come, as one leader has seen it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rising(BTreeMap<u32, Duration>);
+/// The settings that had no room for their migration, and that nobody has changed since.
+pub fn unmigrated(state: &ControlState) -> impl Iterator<Item = &str> {
+    state.words(UNMIGRATED_SETTING).filter_map(|word| {
+        let (name, version) = word.rsplit_once(':')?;
+        (version.parse() == Ok(state.hub_version(name))).then_some(name)
+    })
+}
 
-impl Rising {
-    /// The level that the cluster should go to now, because all nodes have known it for `wait`. `now` is the time
-    /// since any moment, the same in all calls.
-    pub fn due(&mut self, state: &ControlState, now: Duration, wait: Duration) -> Option<u32> {
-        let current = state.settings.feature_level;
-        let known = state.level_known_by_all();
-        self.0.retain(|level, _| *level > current && *level <= known);
-        for level in current.saturating_add(1)..=known {
-            self.0.entry(level).or_insert(now);
-        }
-        self.0.iter().rev().find(|(_, since)| now.saturating_sub(**since) >= wait).map(|(level, _)| *level)
+/// `None` if the setting is listed already, or if there is no room for the list either.
+fn to_list_as_unmigrated(state: &ControlState, name: &str) -> Option<ControlCommand> {
+    if unmigrated(state).any(|listed| listed == name) {
+        return None;
     }
+    let words = unmigrated(state).chain([name]).map(|name| format!("{name}:{}", state.hub_version(name)));
+    let list = words.collect::<Vec<_>>().join(" ");
+    state.has_room_for(UNMIGRATED_SETTING, list.as_bytes()).then(|| state.to_put(UNMIGRATED_SETTING, list))
 }
 
 #[cfg(test)]
 mod tests {
-    use fleetline_types::NodeId;
+    use fleetline_state::StateBatch;
+    use serde_json::json;
 
     use super::*;
-    use crate::state::Member;
+    use crate::after_restore::replace_setting;
+    use crate::command::tests::{add, bootstrap};
+    use crate::{ControlReply, LARGE_SETTING_BYTES_MAX};
 
-    fn state(current: u32, known: &[u32]) -> ControlState {
+    /// Two members that have registered with this level.
+    fn hub(level: u32) -> ControlState {
         let mut state = ControlState::default();
-        state.settings.feature_level = current;
-        for (id, level) in known.iter().enumerate() {
-            let member = Member { feature_level: *level, ..Member::default() };
-            state.nodes.insert(NodeId(id as u64 + 1), member);
+        for command in [bootstrap(1, 3), add("a"), add("b")] {
+            state.apply(&command, &mut StateBatch::default());
         }
+        state.settings.feature_level = level;
+        state.nodes.values_mut().for_each(|member| member.feature_level = level);
         state
     }
 
-    /// A level rises a day after the last node knows it. A node that goes back, or joins with an older release,
-    /// restarts the day.
-    #[test]
-    fn a_day_after_the_last_node() {
-        let hours = |hours: u64| Duration::from_secs(hours * 3600);
-        let mut rising = Rising::default();
-        let steps = [
-            (0, state(1, &[2, 1, 1]), None),
-            (30, state(1, &[2, 2, 1]), None),
-            (31, state(1, &[2, 2, 2]), None),
-            (54, state(1, &[2, 2, 2]), None),
-            (55, state(1, &[2, 2, 2]), Some(2)),
-            (56, state(1, &[2, 1, 2]), None),
-            (57, state(1, &[2, 3, 2]), None),
-            (80, state(1, &[4, 3, 3]), None),
-            (81, state(1, &[4, 3, 3]), Some(2)),
-            (82, state(2, &[4, 3, 3]), None),
-            (104, state(2, &[4, 3, 3]), Some(3)),
-            (105, state(3, &[4, 3, 3]), None),
-        ];
-        for (at, state, expected) in steps {
-            assert_eq!(rising.due(&state, hours(at), hours(24)), expected, "hour {at}");
+    /// Applies the commands of a rise whose migration gives the setting `name` this value. None of them may be refused.
+    fn raise(state: &mut ControlState, to: u32, (name, value): (&str, &[u8])) -> Result<(), ControlError> {
+        for _ in 0..10 {
+            let pending = (state.hub_value(name) != value).then(|| (name.to_owned(), value.to_vec()));
+            let Some(command) = next_command(state, to, Vec::from_iter(pending))? else { return Ok(()) };
+            let reply = state.apply(&command, &mut StateBatch::default());
+            assert!(!matches!(reply, ControlReply::Refused(_)), "{command:?}: {reply:?}");
         }
-        assert_eq!(rising, Rising::default());
-        assert_eq!(Rising::default().due(&state(1, &[]), hours(999), hours(24)), None);
+        panic!("the rise doesn't end");
+    }
+
+    #[test]
+    fn an_old_hub_migrates_and_rises_without_its_absent_members() {
+        for level in 1..LEVEL_MIN {
+            let mut state = hub(level);
+            state.nodes.values_mut().next().unwrap().feature_level = 6;
+            let mut expected = state.nodes.clone();
+            expected.values_mut().last().unwrap().feature_level = LEVEL_MIN;
+            raise(&mut state, LEVEL_MIN, ("policies", b"new")).unwrap();
+            assert_eq!((state.settings.feature_level, &state.nodes), (LEVEL_MIN, &expected));
+            assert_eq!((state.hub_value("policies"), unmigrated(&state).count()), ("new".into(), 0));
+        }
+    }
+
+    #[test]
+    fn a_migration_may_outgrow_the_limit_of_level_1() {
+        let (mut state, value) = (hub(1), vec![7; HUB_SETTING_BYTES_MAX + 1]);
+        raise(&mut state, LEVEL_MIN, ("app", &value)).unwrap();
+        assert_eq!((state.settings.feature_level, state.hub_value("app")), (LEVEL_MIN, value.into()));
+    }
+
+    #[test]
+    fn a_migration_without_room_is_listed_below_the_floor_and_refused_above_it() {
+        let (mut state, value) = (hub(3), vec![7; LARGE_SETTING_BYTES_MAX + 1]);
+        raise(&mut state, LEVEL_MIN, ("app", &value)).unwrap();
+        assert_eq!(
+            (state.settings.feature_level, Vec::from_iter(unmigrated(&state))),
+            (LEVEL_MIN, vec!["app"])
+        );
+        assert_eq!(state.hub_value(UNMIGRATED_SETTING), "app:0");
+
+        state.nodes.values_mut().for_each(|member| member.feature_level = 6);
+        assert!(raise(&mut state, 6, ("app", &value)).is_err());
+        assert_eq!(state.settings.feature_level, LEVEL_MIN);
+    }
+
+    /// The options exceed the limit of one setting, or the limit of all settings together.
+    #[test]
+    fn routing_without_room_for_its_options_is_listed_until_it_changes() {
+        for (url_bytes, other_settings) in [(LARGE_SETTING_BYTES_MAX - 40, 0), (HUB_SETTING_BYTES_MAX, 16)] {
+            let mut state = hub(3);
+            let routing = json!({ "endpoints": { "db": { "url": "x".repeat(url_bytes) } } }).to_string();
+            replace_setting(&mut state, ROUTING_SETTING, routing.clone().into());
+            for number in 0..other_settings {
+                replace_setting(&mut state, &format!("app{number}"), vec![7; LARGE_SETTING_BYTES_MAX].into());
+            }
+            raise(&mut state, LEVEL_MIN, ("policies", b"")).unwrap();
+            assert_eq!(state.settings.feature_level, LEVEL_MIN);
+            assert!(state.hub_value(ROUTING_SETTING) == routing && unmigrated(&state).eq([ROUTING_SETTING]));
+            replace_setting(&mut state, ROUTING_SETTING, "{}".into());
+            assert_eq!(unmigrated(&state).count(), 0);
+        }
+    }
+
+    #[test]
+    fn a_member_of_the_previous_release_is_never_announced_with_a_later_level() {
+        let mut state = hub(LEVEL_MIN);
+        let command = next_command(&state, 6, Vec::new()).unwrap().unwrap();
+        assert!(matches!(state.apply(&command, &mut StateBatch::default()), ControlReply::Refused(_)));
+        assert_eq!(next_command(&state, LEVEL_MIN, vec![("a".to_owned(), vec![1])]), Ok(None));
     }
 }

@@ -19,20 +19,14 @@ pub mod after_restore;
 mod command;
 pub mod entry_time;
 pub mod leadership;
-mod level_rise;
+pub mod level_rise;
 pub mod placement;
 pub mod reconcile;
 pub mod removal_check;
 mod reply;
 mod state;
+pub mod upgrade_delay;
 
 pub use command::{ControlCommand, HUB_SETTING_BYTES_MAX, LARGE_SETTING_BYTES_MAX};
-pub use level_rise::Rising;
 pub use reply::{ControlError, ControlReply};
 pub use state::{ControlState, HubSetting, Member, Placement, Settings, TOPIC_PARTITIONS_MAX, Token};
-
-// Module names of earlier releases.
-#[doc(hidden)]
-pub use after_restore as renewal;
-#[doc(hidden)]
-pub use removal_check as guard;

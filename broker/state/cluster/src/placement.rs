@@ -34,7 +34,7 @@ use crate::command::ControlCommand;
 use crate::state::ControlState;
 
 pub use space::{NodeSpace, SpaceShortage, has_room_to_replace, space_shortage};
-pub use voters::{control_voters, control_voters_avoiding};
+pub use voters::control_voters;
 pub use zones::avoidable_zone_majority;
 
 /// What is known about the nodes beyond the control state.
@@ -83,28 +83,8 @@ fn kept_count(target: u32, staying: usize, present: usize) -> usize {
 }
 
 /// Returns up to `limit` changes that bring the placement closer to the rules. Returns none when the rules hold or
-/// enough partitions are moving. `lost` lists the nodes that have been down so long that their replicas should be
-/// rebuilt.
-pub fn plan(state: &ControlState, lost: &BTreeSet<NodeId>, limit: usize) -> Vec<PlacementChange> {
-    plan_avoiding(state, lost, &BTreeSet::new(), limit)
-}
-
-/// Like [`plan`], with the nodes that are [down](Observations::down).
-pub fn plan_avoiding(
-    state: &ControlState,
-    lost: &BTreeSet<NodeId>,
-    down: &BTreeSet<NodeId>,
-    limit: usize,
-) -> Vec<PlacementChange> {
-    plan_observed(
-        state,
-        &Observations { lost: lost.clone(), down: down.clone(), spaces: BTreeMap::new() },
-        limit,
-    )
-}
-
-/// Like [`plan`], with all observations.
-pub fn plan_observed(state: &ControlState, seen: &Observations, limit: usize) -> Vec<PlacementChange> {
+/// enough partitions are moving.
+pub fn plan(state: &ControlState, seen: &Observations, limit: usize) -> Vec<PlacementChange> {
     let lost = &seen.lost;
     let usable = usable(state, lost);
     let lacks_seeds = state.is_forming() && !state.is_expected_majority(usable.len());
@@ -480,4 +460,4 @@ fn moved(replicas: &[NodeId], from: NodeId, to: NodeId) -> Vec<NodeId> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleetline_types::{Feature, GroupId, NodeId, PartitionId, mutant};
+use fleetline_types::{GroupId, NodeId, PartitionId, mutant};
 
 use crate::state::{ControlState, Placement};
 
@@ -119,27 +119,6 @@ pub fn drains_to_cancel(state: &ControlState, removed: NodeId) -> Vec<NodeId> {
         return Vec::new();
     }
     state.nodes.iter().filter(|(_, member)| member.draining).map(|(id, _)| *id).collect()
-}
-
-/// Checks that the other copies survive the removal whichever node leads the control group. A leader of release 0.3.0 or
-/// earlier deletes copies until their number is odd.
-///
-/// # Errors
-/// The reason and the remedy, for the operator.
-pub fn check_earlier_releases(state: &ControlState, removed: NodeId) -> Result<(), String> {
-    let others = state.nodes.iter().filter(|(id, _)| **id != removed);
-    let old: BTreeSet<NodeId> = others
-        .filter(|(_, member)| !Feature::ReplicationFactor.is_enabled_at(member.feature_level))
-        .map(|(id, _)| *id)
-        .collect();
-    if old.is_empty() || !leaves_too_few(state, removed) {
-        return Ok(());
-    }
-    Err(format!(
-        "too few nodes would be left for all replicas, and release 0.3.0 or earlier would then delete another copy. Add a \
-         node first (`fleetline cluster token`), or upgrade {}",
-        list(&old)
-    ))
 }
 
 /// Whether the removal leaves fewer nodes that don't drain than partitions have replicas.
@@ -350,22 +329,6 @@ mod tests {
             let right = if expected.is_empty() { error.is_empty() } else { error.contains(expected) };
             assert!(right, "row {at}, {departure:?}: {error:?}");
         }
-    }
-
-    #[test]
-    fn no_removal_lets_an_earlier_release_delete_a_copy() {
-        let checked = |count, draining: &[u64], old: u64| {
-            let mut state = cluster(count, draining, &[(&[1, 2, 3], &[])]);
-            for (id, member) in &mut state.nodes {
-                member.feature_level = if id.0 == old { 3 } else { 4 };
-            }
-            check_earlier_releases(&state, NodeId(3))
-        };
-        assert!(checked(3, &[], 2).unwrap_err().ends_with("upgrade node 2"));
-        assert!(checked(4, &[4], 2).is_err());
-        assert_eq!(checked(3, &[], 3), Ok(()), "the only old node leaves");
-        assert_eq!(checked(4, &[], 2), Ok(()), "node 4 takes the replicas");
-        assert_eq!(checked(3, &[3], 2), Ok(()), "the operator has confirmed the drain");
     }
 
     /// A replica whose disk has forgotten answers, and doesn't vote: with a second one away nobody could be elected.

@@ -22,7 +22,7 @@ use fleetline_types::{GroupId, NodeId, PartitionId, TimestampMs};
 use crate::command::{ControlCommand, LARGE_SETTING_BYTES_MAX, NODES_MAX, node, pem, text};
 use crate::reply::{ControlError, ControlReply};
 
-pub(crate) use endpoint_rules::{ROUTING_SETTING, routing_after_rise};
+pub(crate) use endpoint_rules::{ROUTING_SETTING, lenient_routing};
 pub(crate) use first_voters::FIRST_VOTERS_PREFIX;
 pub use partitions::TOPIC_PARTITIONS_MAX;
 
@@ -170,7 +170,7 @@ pub struct ControlState {
     pub nodes: BTreeMap<NodeId, Member>,
     /// Placements.
     pub placements: BTreeMap<PartitionId, Placement>,
-    /// The voters with which the groups of new partitions start, until those groups exist. From feature level 4 on.
+    /// The voters with which the groups of new partitions start, until those groups exist.
     pub first_voters: BTreeMap<PartitionId, BTreeSet<NodeId>>,
     /// Valid join tokens by id.
     pub tokens: BTreeMap<String, Token>,
@@ -276,7 +276,10 @@ impl ControlState {
                 let token = Token { secret_hash: secret_hash.clone(), expires: *expires };
                 self.create_token(id, token, *now, out)
             }
-            ControlCommand::RaiseFeatureLevel { to } => self.raise_feature_level(*to, out),
+            ControlCommand::RaiseFeatureLevel { to } => {
+                self.raise_feature_level(*to, endpoint_rules::routing_after_rise(self, *to), out)
+            }
+            ControlCommand::RaiseWithoutRouting { to } => self.raise_feature_level(*to, None, out),
             ControlCommand::SetRetention { time_ms, bytes } => self.set_retention(*time_ms, *bytes, out),
             ControlCommand::SetReplicas { replicas } => self.set_replicas(*replicas, out),
             ControlCommand::PutHubSetting { name, value, expected_version } => {
@@ -470,7 +473,8 @@ impl ControlState {
         Ok(ControlReply::Done)
     }
 
-    fn raise_feature_level(&mut self, to: u32, out: &mut StateBatch) -> Applied {
+    /// `routing` is the new value of that setting, if it changes with the level.
+    fn raise_feature_level(&mut self, to: u32, routing: Option<Bytes>, out: &mut StateBatch) -> Applied {
         if to < self.settings.feature_level {
             return Err(refused(format!(
                 "the feature level is {} and cannot be lowered",
@@ -483,7 +487,7 @@ impl ControlState {
                 id.0
             )));
         }
-        if let Some(routing) = routing_after_rise(self, to) {
+        if let Some(routing) = routing {
             self.put_hub_setting(ROUTING_SETTING, &routing, self.hub_version(ROUTING_SETTING), out)?;
         }
         self.settings.feature_level = to;

@@ -6,7 +6,7 @@
 //!    sizes of its replicas, so an outdated report still shows what is missing.
 //! 3. Space that a move will free doesn't count until it is free. So any part of a plan fits.
 //!
-//! A node that answers without a report has an earlier release, and gets copies without a check.
+//! A node without a report gets copies without a check.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,6 +12,24 @@ use super::*;
 use crate::ControlReply;
 use crate::command::tests::{add, bootstrap};
 
+/// The plan when the `lost` nodes are the only observation.
+pub(crate) fn plan_without(
+    state: &ControlState,
+    lost: &BTreeSet<NodeId>,
+    limit: usize,
+) -> Vec<PlacementChange> {
+    plan(state, &Observations { lost: lost.clone(), ..Observations::default() }, limit)
+}
+
+/// The control voters when no node is known to be down, apart from the `lost` nodes.
+fn voters_without(
+    state: &ControlState,
+    current: &BTreeSet<NodeId>,
+    lost: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    control_voters(state, current, lost, &BTreeSet::new())
+}
+
 fn cluster(partitions: u32, replicas: u32, zones: &[&str]) -> ControlState {
     let mut state = ControlState::default();
     let mut out = StateBatch::default();
@@ -60,7 +78,7 @@ fn reach_all(state: &mut ControlState) {
 fn settle(state: &mut ControlState, lost: &BTreeSet<NodeId>) -> usize {
     let mut moves = 0;
     loop {
-        let changes = plan(state, lost, 4);
+        let changes = plan_without(state, lost, 4);
         if changes.is_empty() {
             return moves;
         }
@@ -107,20 +125,21 @@ fn check(state: &ControlState, lost: &BTreeSet<NodeId>) {
 fn new_partitions_avoid_nodes_that_are_down() {
     let none = BTreeSet::new();
     let down = nodes(&[1, 2]);
+    let avoiding = |down: &BTreeSet<NodeId>| Observations { down: down.clone(), ..Observations::default() };
     let mut state = cluster(8, 3, &[""; 5]);
-    let changes = plan_avoiding(&state, &none, &down, 64);
+    let changes = plan(&state, &avoiding(&down), 64);
     assert_eq!(changes.len(), 8);
     assert!(changes.iter().all(|change| BTreeSet::from_iter(change.replicas.clone()) == nodes(&[3, 4, 5])));
     place(&mut state, changes);
     reach_all(&mut state);
-    let later = plan_avoiding(&state, &none, &down, 64);
+    let later = plan(&state, &avoiding(&down), 64);
     assert!(later.iter().flat_map(|change| &change.replicas).all(|node| !down.contains(node)));
     // The nodes are back.
     settle(&mut state, &none);
     check(&state, &none);
 
     // A partition never gets fewer replicas instead.
-    let changes = plan_avoiding(&cluster(1, 3, &[""; 3]), &none, &nodes(&[1]), 64);
+    let changes = plan(&cluster(1, 3, &[""; 3]), &avoiding(&nodes(&[1])), 64);
     assert_eq!(changes[0].replicas.len(), 3);
 }
 
@@ -133,7 +152,7 @@ fn grows_with_the_cluster() {
         settle(&mut state, &none);
         check(&state, &none);
         assert_eq!(state.placements[&PartitionId(0)].replicas.len(), expected);
-        assert!(plan(&state, &none, 4).is_empty());
+        assert!(plan_without(&state, &none, 4).is_empty());
     }
 }
 
@@ -146,7 +165,7 @@ fn zones() {
         let zones: BTreeSet<&str> = placement.replicas.iter().map(|n| zone_of(&state, *n)).collect();
         assert_eq!(zones.len(), 3);
     }
-    assert_eq!(control_voters(&state, &BTreeSet::new(), &BTreeSet::new()).len(), 3);
+    assert_eq!(voters_without(&state, &BTreeSet::new(), &BTreeSet::new()).len(), 3);
 }
 
 /// A drained node is emptied, a lost one replaced, and not more moves than they held.
@@ -198,19 +217,19 @@ fn motion_is_bounded() {
             })
             .collect(),
     );
-    assert!(plan(&state, &BTreeSet::new(), 4).is_empty());
+    assert!(plan_without(&state, &BTreeSet::new(), 4).is_empty());
     reach_all(&mut state);
     drain(&mut state, 1);
     loop {
-        let changes = plan(&state, &BTreeSet::new(), 4);
+        let changes = plan_without(&state, &BTreeSet::new(), 4);
         if place(&mut state, changes).is_empty() {
             break;
         }
     }
     assert_eq!(state.placements.values().filter(|p| p.in_motion()).count(), 4);
-    assert_eq!(plan(&state, &nodes(&[2]), 4).len(), 4);
+    assert_eq!(plan_without(&state, &nodes(&[2]), 4).len(), 4);
     reach_all(&mut state);
-    assert!(!plan(&state, &BTreeSet::new(), 4).is_empty());
+    assert!(!plan_without(&state, &BTreeSet::new(), 4).is_empty());
 }
 
 /// Voters of the control group stay while they can, and lost ones are replaced, or keep their place
@@ -222,13 +241,13 @@ fn voters() {
     let table: [(&[u64], &[u64]); 4] =
         [(&[], &[2, 3, 4]), (&[3], &[1, 2, 4]), (&[1, 3], &[2, 3, 4]), (&[2, 3], &[1, 2, 4])];
     for (lost, expected) in table {
-        let found = control_voters(&state, &current, &nodes(lost));
+        let found = voters_without(&state, &current, &nodes(lost));
         assert_eq!(found, nodes(expected), "{lost:?}");
     }
     let three = cluster(1, 3, &["", "", ""]);
-    assert_eq!(control_voters(&three, &nodes(&[1, 2, 3]), &nodes(&[2])), nodes(&[1, 2, 3]));
-    assert_eq!(control_voters(&three, &nodes(&[1]), &nodes(&[3])), nodes(&[1]));
-    assert_eq!(control_voters(&cluster(1, 3, &["", ""]), &current, &BTreeSet::new()).len(), 1);
+    assert_eq!(voters_without(&three, &nodes(&[1, 2, 3]), &nodes(&[2])), nodes(&[1, 2, 3]));
+    assert_eq!(voters_without(&three, &nodes(&[1]), &nodes(&[3])), nodes(&[1]));
+    assert_eq!(voters_without(&cluster(1, 3, &["", ""]), &current, &BTreeSet::new()).len(), 1);
 }
 
 proptest! {
@@ -256,6 +275,6 @@ proptest! {
             .collect();
         settle(&mut state, &lost);
         check(&state, &lost);
-        prop_assert!(plan(&state, &lost, 4).is_empty());
+        prop_assert!(plan_without(&state, &lost, 4).is_empty());
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleetline_types::{Feature, NodeId};
+use fleetline_types::NodeId;
 
 use super::{kept_count, staying, usable, zone_of, zones};
 use crate::state::ControlState;
@@ -10,28 +10,18 @@ use crate::state::ControlState;
 /// The number of voters that a cluster with enough nodes has.
 fn target(state: &ControlState) -> u32 {
     let staying = staying(state);
-    // A leader of an earlier release would go back to three voters.
-    let has_five_nodes =
-        staying >= 5 && Feature::FiveControlVoters.is_enabled_at(state.settings.feature_level);
     // With three of five nodes in one zone, only three voters can survive the loss of that zone.
     let zones_allow_five = zones::can_survive_any_zone(state, 5) || !zones::can_survive_any_zone(state, 3);
-    if staying >= 7 || state.settings.replicas == 5 || (has_five_nodes && zones_allow_five) { 5 } else { 3 }
+    if staying >= 7 || state.settings.replicas == 5 || (staying >= 5 && zones_allow_five) { 5 } else { 3 }
 }
 
 /// The nodes that should vote in the control group: up to three, or five in a cluster of five or more nodes, in different
 /// zones where possible. Current voters stay. A lost voter stays until another node can replace it, so a loss never shrinks
 /// the group.
+///
+/// The nodes in `down` don't answer, but may not be lost yet. They don't become voters, and they lose their votes first if the
+/// group shrinks.
 pub fn control_voters(
-    state: &ControlState,
-    current: &BTreeSet<NodeId>,
-    lost: &BTreeSet<NodeId>,
-) -> BTreeSet<NodeId> {
-    control_voters_avoiding(state, current, lost, &BTreeSet::new())
-}
-
-/// Like [`control_voters`]. The nodes in `down` don't answer, but may not be lost yet. They don't become voters, and they lose
-/// their votes first if the group shrinks.
-pub fn control_voters_avoiding(
     state: &ControlState,
     current: &BTreeSet<NodeId>,
     lost: &BTreeSet<NodeId>,

@@ -5,9 +5,8 @@
 //! | `"dataRules": "lenient"` | 0.3.0 | level 4 |
 //! | `"timeRules": "lenient"` | 0.4.0 | level 5 |
 //!
-//! Both options can be stored only from level 5 on. While an option is implied, readers get the setting with the option added. The
-//! entry that raises the level from there to 5 stores the same value, so no message meets other rules in between. A hub that reaches
-//! level 4 runs release 0.4.0, whose data rules are all strict.
+//! Both options can be stored only from level 5 on, so the entry that raises the level to 5 adds those that were implied. A hub
+//! that has reached level 4 ran release 0.4.0, whose data rules are all strict.
 //!
 //! Not here: the meaning of the options (`protocol/settings`).
 
@@ -22,13 +21,17 @@ pub(crate) const ROUTING_SETTING: &str = "routing";
 /// The kinds of endpoints that have the option `timeRules`.
 const KINDS_WITH_TIMES: [&str; 3] = ["postgres", "influxdb", "files"];
 
-/// The value that the setting `routing` must get when the level rises to `to`, if it changes.
-pub(crate) fn routing_after_rise(state: &ControlState, to: u32) -> Option<Bytes> {
-    if Feature::CompatibilityOptions.is_enabled_at(to) { lenient_routing(state) } else { None }
+/// The value that the setting `routing` must get when the level rises to `to`. `None` if nothing changes, or if the setting has no
+/// room for the options.
+pub(super) fn routing_after_rise(state: &ControlState, to: u32) -> Option<Bytes> {
+    if !Feature::CompatibilityOptions.is_enabled_at(to) {
+        return None;
+    }
+    lenient_routing(state).filter(|value| value.len() <= LARGE_SETTING_BYTES_MAX)
 }
 
-/// The setting `routing` with the implied options added. `None` if nothing changes, or if the setting has no room for them.
-pub(super) fn lenient_routing(state: &ControlState) -> Option<Bytes> {
+/// The setting `routing` with the implied options added. `None` if nothing changes.
+pub(crate) fn lenient_routing(state: &ControlState) -> Option<Bytes> {
     let level = state.settings.feature_level;
     if Feature::RouteValues.is_enabled_at(level) {
         return None;
@@ -38,7 +41,6 @@ pub(super) fn lenient_routing(state: &ControlState) -> Option<Bytes> {
     for endpoint in
         routing.get_mut("endpoints")?.as_object_mut()?.values_mut().filter_map(Value::as_object_mut)
     {
-        // A leased setting can be newer than the level, and then have endpoints that were created after the rise.
         if !Feature::WaitingSenders.is_enabled_at(level) && !endpoint.contains_key("createdVersion") {
             endpoint.entry("dataRules").or_insert_with(|| "lenient".into());
         }
@@ -46,8 +48,7 @@ pub(super) fn lenient_routing(state: &ControlState) -> Option<Bytes> {
             endpoint.entry("timeRules").or_insert_with(|| "lenient".into());
         }
     }
-    let changed = (routing != stored).then(|| Bytes::from(routing.to_string()));
-    changed.filter(|value| value.len() <= LARGE_SETTING_BYTES_MAX)
+    (routing != stored).then(|| Bytes::from(routing.to_string()))
 }
 
 #[cfg(test)]
@@ -82,12 +83,9 @@ mod tests {
     #[test]
     fn the_rise_from_level_3_stores_the_data_rules_that_were_in_effect() {
         let mut state = hub(3, json!({ "db": { "kind": "influxdb" } }));
-        let before = state.hub_value_in_effect(ROUTING_SETTING);
-        assert_eq!(rules(&before, "db"), "lenient");
-        assert_eq!(rules(&state.hub_value(ROUTING_SETTING), "db"), Value::Null);
-
         let stored = raise(&mut state, 5);
-        assert_eq!((stored.hub_value(ROUTING_SETTING), &stored.hub), (before, &state.hub));
+        assert_eq!(rules(&stored.hub_value(ROUTING_SETTING), "db"), "lenient");
+        assert_eq!(stored.hub, state.hub);
         // A writer that has read the setting at level 3 would store it without the option.
         assert_eq!(stored.hub_version(ROUTING_SETTING), 2);
     }
@@ -99,7 +97,6 @@ mod tests {
         for level in [4, 5] {
             raise(&mut state, level);
             assert_eq!(state.hub, before);
-            assert_eq!(rules(&state.hub_value_in_effect(ROUTING_SETTING), "db"), Value::Null);
         }
     }
 
@@ -109,24 +106,25 @@ mod tests {
             4,
             json!({ "db": { "kind": "postgres", "createdVersion": 1 }, "hook": { "kind": "webhook" } }),
         );
-        let before = state.hub_value_in_effect(ROUTING_SETTING);
+        let stored = raise(&mut state, 5).hub_value(ROUTING_SETTING);
         let expected = json!({
             "db": { "kind": "postgres", "createdVersion": 1, "timeRules": "lenient" },
             "hook": { "kind": "webhook" },
         });
-        assert_eq!(serde_json::from_slice::<Value>(&before).unwrap()["endpoints"], expected);
-        assert_eq!(raise(&mut state, 5).hub_value(ROUTING_SETTING), before);
+        assert_eq!(serde_json::from_slice::<Value>(&stored).unwrap()["endpoints"], expected);
 
-        let new = hub(5, json!({ "db": { "kind": "postgres" } }));
-        assert_eq!(new.hub_value_in_effect(ROUTING_SETTING), new.hub_value(ROUTING_SETTING));
+        let mut new = hub(5, json!({ "db": { "kind": "postgres" } }));
+        let before = new.hub.clone();
+        raise(&mut new, 6);
+        assert_eq!(new.hub, before);
     }
 
     #[test]
-    fn an_assumed_level_keeps_the_data_rules_of_each_endpoint() {
+    fn the_rise_keeps_the_data_rules_of_each_endpoint() {
         let endpoints =
             json!({ "old": {}, "changed": { "dataRules": "strict" }, "new": { "createdVersion": 3 } });
         let mut state = hub(3, endpoints);
-        state.assume_feature_level(5);
+        raise(&mut state, 5);
         let value = state.hub_value(ROUTING_SETTING);
         let found = ["old", "changed", "new"].map(|name| rules(&value, name));
         assert_eq!(found, [json!("lenient"), json!("strict"), Value::Null]);

@@ -8,9 +8,8 @@ use fleetline_state::{KeyKind, StateBatch};
 use fleetline_types::streams::CATALOG_SETTING;
 use fleetline_types::{Feature, GroupId};
 
-use super::endpoint_rules::{ROUTING_SETTING, lenient_routing, routing_after_rise};
 use super::{Applied, ControlState, HUB_PREFIX, HubSetting, encode_hub_setting, refused};
-use crate::command::{HUB_SETTING_BYTES_MAX, LARGE_SETTING_BYTES_MAX};
+use crate::command::{ControlCommand, HUB_SETTING_BYTES_MAX, LARGE_SETTING_BYTES_MAX};
 use crate::reply::{ControlError, ControlReply};
 
 /// Hub settings at the most: every node holds all of them.
@@ -29,20 +28,16 @@ impl ControlState {
         self.hub.get(name).map(|setting| setting.value.clone()).unwrap_or_default()
     }
 
-    /// The value of a hub setting with the options that the feature level implies and can't store.
-    pub fn hub_value_in_effect(&self, name: &str) -> Bytes {
-        let implied = if name == ROUTING_SETTING { lenient_routing(self) } else { None };
-        implied.unwrap_or_else(|| self.hub_value(name))
+    /// The command that replaces a hub setting, unless it has changed since this state.
+    pub fn to_put(&self, name: &str, value: impl Into<Bytes>) -> ControlCommand {
+        let expected_version = self.hub_version(name);
+        ControlCommand::PutHubSetting { name: name.to_owned(), value: value.into(), expected_version }
     }
 
-    /// Gives a copy of the state a level that the cluster has reached before this node has applied that entry.
-    pub fn assume_feature_level(&mut self, level: u32) {
-        if let Some(value) = routing_after_rise(self, level)
-            && let Some(setting) = self.hub.get_mut(ROUTING_SETTING)
-        {
-            setting.value = value;
-        }
-        self.settings.feature_level = level;
+    /// The words of a hub setting that holds text.
+    pub(crate) fn words(&self, setting: &str) -> std::str::SplitWhitespace<'_> {
+        let text = self.hub.get(setting).and_then(|setting| std::str::from_utf8(&setting.value).ok());
+        text.unwrap_or_default().split_whitespace()
     }
 
     /// The value of a hub setting that holds a number as text.
@@ -50,27 +45,20 @@ impl ControlState {
         std::str::from_utf8(&self.hub.get(name)?.value).ok()?.parse().ok()
     }
 
-    /// The size limit of one hub setting at the current feature level.
-    pub fn hub_setting_bytes_max(&self) -> usize {
-        if !Feature::LargeSettings.is_enabled_at(self.settings.feature_level) {
-            HUB_SETTING_BYTES_MAX
-        } else {
-            LARGE_SETTING_BYTES_MAX
-        }
+    /// Whether the limits on the size and the number of hub settings allow storing this value.
+    pub(crate) fn has_room_for(&self, name: &str, value: &[u8]) -> bool {
+        let has_slot = self.hub.contains_key(name)
+            || self.hub.len() < HUB_SETTINGS_MAX
+            || self.hub.values().any(|setting| setting.value.is_empty());
+        has_slot && self.check_setting_size(name, value).is_ok()
     }
 
-    pub(super) fn put_hub_setting(
-        &mut self,
-        name: &str,
-        value: &Bytes,
-        expected: u64,
-        out: &mut StateBatch,
-    ) -> Applied {
-        let current = self.hub_version(name);
-        if current != expected {
-            return Err(ControlError::Stale { current, expected });
-        }
-        let most = self.hub_setting_bytes_max();
+    fn check_setting_size(&self, name: &str, value: &[u8]) -> Result<(), ControlError> {
+        let most = if Feature::LargeSettings.is_enabled_at(self.settings.feature_level) {
+            LARGE_SETTING_BYTES_MAX
+        } else {
+            HUB_SETTING_BYTES_MAX
+        };
         if name.is_empty() || value.len() > most {
             return Err(refused(format!(
                 "hub setting {name:?} has {} bytes, at most {most} are allowed",
@@ -86,6 +74,21 @@ impl ControlState {
                 )));
             }
         }
+        Ok(())
+    }
+
+    pub(super) fn put_hub_setting(
+        &mut self,
+        name: &str,
+        value: &Bytes,
+        expected: u64,
+        out: &mut StateBatch,
+    ) -> Applied {
+        let current = self.hub_version(name);
+        if current != expected {
+            return Err(ControlError::Stale { current, expected });
+        }
+        self.check_setting_size(name, value)?;
         let is_catalog =
             name == CATALOG_SETTING && Feature::NamedStreams.is_enabled_at(self.settings.feature_level);
         if is_catalog {
@@ -120,7 +123,6 @@ impl ControlState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::ControlCommand;
 
     /// A hub setting is changed by who has seen its last version, and survives a restart.
     #[test]

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_types::{Feature, NodeId, PartitionId};
+use fleetline_types::{NodeId, PartitionId};
 
 use super::ControlState;
 
@@ -14,9 +14,9 @@ use super::ControlState;
 const MAINTENANCE_DOWNTIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl ControlState {
-    /// The hub setting that lists the nodes in maintenance, as in `2 5`. Written from feature level 4 on.
+    /// The hub setting that lists the nodes in maintenance, as in `2 5`.
     pub const MAINTENANCE_SETTING: &'static str = "node-maintenance";
-    /// The hub setting that lists the pinned leaders, as in `0:2 7:1`. Releases up to 0.3.0 keep it and ignore it.
+    /// The hub setting that lists the pinned leaders, as in `0:2 7:1`.
     pub const PINNED_LEADERS_SETTING: &'static str = "pinned-leaders";
 
     /// The members that are in maintenance.
@@ -42,18 +42,8 @@ impl ControlState {
         nodes.iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join(" ").into()
     }
 
-    /// Whether all nodes know pins. An earlier release transfers a leader without replacing the partition's pin, and the planner
-    /// would reverse each such transfer.
-    pub fn supports_pins(&self) -> bool {
-        Feature::MaintenanceMode.is_enabled_at(self.level_known_by_all().max(self.settings.feature_level))
-    }
-
-    /// The leaders that an operator has chosen. A pin ends when its node no longer holds a replica of the partition. There are
-    /// none unless the hub [supports pins](Self::supports_pins).
+    /// The leaders that an operator has chosen. A pin ends when its node no longer holds a replica of the partition.
     pub fn pinned_leaders(&self) -> BTreeMap<PartitionId, NodeId> {
-        if !self.supports_pins() {
-            return BTreeMap::new();
-        }
         let pins = self.words(Self::PINNED_LEADERS_SETTING).filter_map(|word| {
             let (partition, node) = word.split_once(':')?;
             let (partition, node) = (PartitionId(partition.parse().ok()?), NodeId(node.parse().ok()?));
@@ -62,25 +52,19 @@ impl ControlState {
         pins.collect()
     }
 
-    /// The value of the setting of pinned leaders after `partition` has been pinned to `node`. It is empty unless the hub supports
-    /// pins, so that no outdated pin takes effect after the upgrade.
+    /// The value of the setting of pinned leaders after `partition` has been pinned to `node`.
     pub fn with_pinned_leader(&self, partition: PartitionId, node: NodeId) -> Bytes {
         let mut pins = self.pinned_leaders();
-        pins.extend(self.supports_pins().then_some((partition, node)));
+        pins.insert(partition, node);
         let words = pins.iter().map(|(partition, node)| format!("{}:{}", partition.0, node.0));
         words.collect::<Vec<_>>().join(" ").into()
-    }
-
-    fn words(&self, setting: &str) -> std::str::SplitWhitespace<'_> {
-        let text = self.hub.get(setting).and_then(|setting| std::str::from_utf8(&setting.value).ok());
-        text.unwrap_or_default().split_whitespace()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::plan;
+    use crate::placement::tests::plan_without;
     use crate::state::{HubSetting, Member, Placement};
 
     /// Three nodes, each of which is the preferred leader of one partition.
@@ -88,8 +72,7 @@ mod tests {
         let mut state = ControlState::default();
         (state.settings.partitions, state.settings.replicas) = (3, 3);
         for number in 0..3_u32 {
-            let member = Member { feature_level: Feature::MaintenanceMode.level(), ..Member::default() };
-            state.nodes.insert(NodeId(u64::from(number) + 1), member);
+            state.nodes.insert(NodeId(u64::from(number) + 1), Member::default());
             let replicas = (0..3).map(|place| NodeId(u64::from(number + place) % 3 + 1)).collect();
             let placement = Placement { replicas, leaving: Vec::new(), epoch: 1, reached: 1 };
             state.placements.insert(PartitionId(number), placement);
@@ -112,17 +95,6 @@ mod tests {
         assert_eq!(state.with_pinned_leader(PartitionId(2), NodeId(1)), "0:2 2:1");
     }
 
-    /// Node 1 is the preferred leader of partition 0, as after a transfer that a node of release 0.3.0 has stored.
-    #[test]
-    fn a_pin_does_not_reverse_the_transfer_of_an_earlier_release() {
-        let mut state = balanced();
-        put(&mut state, ControlState::PINNED_LEADERS_SETTING, "0:3".into());
-        assert!(!plan(&state, &BTreeSet::new(), 4).is_empty());
-        state.nodes.insert(NodeId(2), Member { feature_level: 3, ..Member::default() });
-        assert!(plan(&state, &BTreeSet::new(), 4).is_empty());
-        assert_eq!(state.with_pinned_leader(PartitionId(1), NodeId(1)), "");
-    }
-
     #[test]
     fn balancing_keeps_a_pinned_leader_and_moves_another() {
         for partition in [1, 2].map(PartitionId) {
@@ -130,12 +102,12 @@ mod tests {
             let value = state.with_pinned_leader(partition, NodeId(1));
             put(&mut state, ControlState::PINNED_LEADERS_SETTING, value);
             let mut leaders = [1, 2, 3];
-            for change in plan(&state, &BTreeSet::new(), 4) {
+            for change in plan_without(&state, &BTreeSet::new(), 4) {
                 leaders[change.partition.0 as usize] = change.replicas[0].0;
             }
             assert_eq!(leaders[partition.0 as usize], 1);
             assert_eq!(BTreeSet::from(leaders).len(), 3, "{leaders:?}");
-            let changes = plan(&state, &[NodeId(1)].into(), 4);
+            let changes = plan_without(&state, &[NodeId(1)].into(), 4);
             assert!(changes.iter().all(|change| change.replicas[0] != NodeId(1)), "a lost node doesn't lead");
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The factor is a target: a hub with one node has one replica, and that is no fault. The expected number is what the hub
 //! has had before, or what its seeds promise. Health reports a hub below it, and a seeded hub waits for a majority of it.
-//! It is stored as a hub setting, which earlier releases keep without reading it, so it needs no feature level.
+//! It is stored as a hub setting.
 
 use std::collections::BTreeSet;
 

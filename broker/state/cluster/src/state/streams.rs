@@ -62,7 +62,8 @@ mod tests {
     use super::*;
     use crate::command::ControlCommand;
     use crate::command::tests::{add, bootstrap};
-    use crate::placement::{PlacementChange, plan};
+    use crate::placement::PlacementChange;
+    use crate::placement::tests::plan_without;
     use crate::reply::ControlReply;
 
     struct Hub {
@@ -98,7 +99,7 @@ mod tests {
 
         /// Carries out one plan, and returns its changes.
         fn place(&mut self) -> Vec<PlacementChange> {
-            let changes = plan(&self.state, &BTreeSet::new(), 100);
+            let changes = plan_without(&self.state, &BTreeSet::new(), 100);
             for PlacementChange { partition, replicas, expected_epoch } in changes.iter().cloned() {
                 let placed =
                     self.apply(&ControlCommand::SetPlacement { partition, replicas, expected_epoch });
@@ -142,7 +143,7 @@ mod tests {
         let name = PARTITIONS_SETTING.to_owned();
         hub.apply(&ControlCommand::PutHubSetting { name, value: "3".into(), expected_version: 0 });
         assert!(hub.put(&with_stream(4)));
-        let mut changes = plan(&hub.state, &BTreeSet::from([NodeId(1)]), 100);
+        let mut changes = plan_without(&hub.state, &BTreeSet::from([NodeId(1)]), 100);
         changes.retain(|change| !change.partition.is_of_devices());
         assert_eq!(changes.len(), 7);
         for PlacementChange { replicas, .. } in changes {

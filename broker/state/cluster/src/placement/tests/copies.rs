@@ -41,9 +41,9 @@ fn a_forced_removal_keeps_the_other_copies() {
         let voters: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
         remove(&mut state, 2);
         assert_eq!(run(&mut state), (vec![count - 1], count));
-        let kept = control_voters(&state, &voters, &BTreeSet::new());
+        let kept = voters_without(&state, &voters, &BTreeSet::new());
         assert!(kept.iter().eq(state.nodes.keys()), "{kept:?}");
-        assert_eq!(control_voters(&state, &kept, &nodes(&[3])), kept);
+        assert_eq!(voters_without(&state, &kept, &nodes(&[3])), kept);
         state.apply(&add("new"), &mut StateBatch::default());
         assert_eq!(run(&mut state), (vec![count], count));
     }
@@ -78,16 +78,16 @@ fn a_seeded_hub_starts_with_a_majority() {
     assert!(state.is_forming());
 
     state.apply(&add("second"), &mut StateBatch::default());
-    assert!(plan(&state, &nodes(&[2]), 4).is_empty());
-    assert_eq!(control_voters(&state, &nodes(&[1]), &none), nodes(&[1, 2]));
+    assert!(plan_without(&state, &nodes(&[2]), 4).is_empty());
+    assert_eq!(voters_without(&state, &nodes(&[1]), &none), nodes(&[1, 2]));
     let mut without_third = state.clone();
     assert_eq!(run(&mut without_third), (vec![2], 3));
-    assert_eq!(control_voters(&without_third, &nodes(&[1, 2]), &none), nodes(&[1, 2]));
+    assert_eq!(voters_without(&without_third, &nodes(&[1, 2]), &none), nodes(&[1, 2]));
 
     // The third seed joins and dies.
     state.apply(&add("third"), &mut StateBatch::default());
-    assert_eq!(control_voters(&state, &nodes(&[1]), &nodes(&[3])), nodes(&[1, 2]));
-    let changes = plan(&state, &nodes(&[3]), 6);
+    assert_eq!(voters_without(&state, &nodes(&[1]), &nodes(&[3])), nodes(&[1, 2]));
+    let changes = plan_without(&state, &nodes(&[3]), 6);
     assert_eq!(changes.len(), 6);
     assert!(changes.iter().all(|change| change.replicas.len() == 3 && change.replicas[0] != NodeId(3)));
 }
@@ -99,7 +99,7 @@ fn placements_follow_the_replication_factor() {
         apply(&mut state, &ControlCommand::SetReplicas { replicas });
         assert_eq!(run(&mut state), (vec![replicas as usize], replicas as usize));
         check(&state, &BTreeSet::new());
-        let voters = control_voters(&state, &nodes(&[1, 2, 3]), &BTreeSet::new());
+        let voters = voters_without(&state, &nodes(&[1, 2, 3]), &BTreeSet::new());
         assert_eq!(voters.len(), if replicas == 5 { 5 } else { 3 });
     }
 }
@@ -122,13 +122,12 @@ fn changes_of_the_replication_factor_are_checked() {
         assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{replicas}: {error}");
     }
     drain(&mut state, 1);
-    let changes = plan(&state, &BTreeSet::new(), 4);
+    let changes = plan_without(&state, &BTreeSet::new(), 4);
     place(&mut state, changes);
     assert!(state.check_replication_factor(1, true, &nodes(all)).unwrap_err().contains("still moving"));
 
     let command = ControlCommand::SetReplicas { replicas: 5 };
-    assert!(command.encode_entry(3).is_err(), "release 0.3.0 can't read it");
-    assert_eq!(command.encode_entry(4).unwrap().0, [1, 13, 5][..]);
+    assert_eq!(command.encode_entry().0, [1, 13, 5][..]);
 }
 
 fn checked_drain(node: u64, fewer_replicas: bool) -> ControlCommand {
@@ -168,9 +167,8 @@ fn a_drain_respects_a_factor_that_the_placements_have_not_reached_yet() {
 }
 
 #[test]
-fn a_checked_drain_is_pinned_and_needs_level_4() {
-    assert!(checked_drain(2, true).encode_entry(3).is_err(), "release 0.3.0 can't read it");
-    assert_eq!(checked_drain(2, true).encode_entry(4).unwrap().0, [1, 14, 2, 1][..]);
+fn a_checked_drain_is_pinned() {
+    assert_eq!(checked_drain(2, true).encode_entry().0, [1, 14, 2, 1][..]);
 }
 
 proptest! {

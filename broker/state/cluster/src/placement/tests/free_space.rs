@@ -64,7 +64,7 @@ impl Hub {
         for _ in 0..1000 {
             let (before, seen) = (self.copies.clone(), self.seen());
             for _ in 0..3 {
-                let changes = plan_observed(&self.state, &seen, 2);
+                let changes = plan(&self.state, &seen, 2);
                 place(&mut self.state, changes);
             }
             self.finish_copies();
@@ -114,10 +114,7 @@ fn a_rebuild_goes_to_the_running_node_that_has_room() {
     [100, 1000, 1000].into_iter().for_each(|disk| hub.add_node(disk));
     hub.lost = nodes(&[3]);
     let seen = Observations { down: nodes(&[3, 5]), ..hub.seen() };
-    assert_eq!(
-        BTreeSet::from_iter(plan_observed(&hub.state, &seen, 4).remove(0).replicas),
-        nodes(&[1, 2, 6])
-    );
+    assert_eq!(BTreeSet::from_iter(plan(&hub.state, &seen, 4).remove(0).replicas), nodes(&[1, 2, 6]));
 }
 
 #[test]
@@ -157,7 +154,7 @@ fn the_state_counts_and_a_node_without_a_report_is_not_limited() {
     hub.add_node(400);
     hub.lost = nodes(&[3]);
     let is_rebuilt = |seen: &Observations| {
-        plan_observed(&hub.state, seen, 4).iter().any(|change| change.replicas.contains(&NodeId(4)))
+        plan(&hub.state, seen, 4).iter().any(|change| change.replicas.contains(&NodeId(4)))
     };
     let mut seen = hub.seen();
     assert!(is_rebuilt(&seen));

@@ -64,7 +64,7 @@ fn nodes_without_a_zone_are_not_repaired() {
 #[test]
 fn five_control_voters_have_no_majority_in_one_zone() {
     let state = cluster(1, 5, &["a", "a", "a", "b", "c", "b"]);
-    let voters = control_voters(&state, &nodes(&[1, 2, 3, 4, 5]), &BTreeSet::new());
+    let voters = voters_without(&state, &nodes(&[1, 2, 3, 4, 5]), &BTreeSet::new());
     assert_eq!(voters, nodes(&[1, 2, 4, 5, 6]));
 }
 
@@ -83,7 +83,7 @@ proptest! {
         for zone in joining {
             join(&mut state, zone);
             for round in 0.. {
-                let changes = plan(&state, &none, limit);
+                let changes = plan_without(&state, &none, limit);
                 if changes.is_empty() {
                     break;
                 }

@@ -1,0 +1,31 @@
+//! The health issues of a node that waits for its hub's feature level, and of settings that the rise couldn't migrate.
+
+use fleetline_types::{LEVEL_MIN, NodeId};
+
+use crate::{Finding, State};
+
+/// The node serves no clients, because its hub is at this feature level.
+pub fn level_too_low(node: NodeId, level: u32) -> Finding {
+    let what = format!(
+        "the hub is at feature level {level}, and this release serves clients only from level {LEVEL_MIN} on"
+    );
+    let todo = "the level rises by itself once a majority of the nodes runs this release, so stop the other nodes and start them \
+                with it. If they run release 0.5.0, `fleetline cluster upgrade finish` is enough";
+    Finding { node: Some(node.0), ..Finding::new("feature-level-too-low", State::Unavailable, what, todo) }
+}
+
+/// The hub's settings had no room for the migration of this setting.
+pub fn setting_not_migrated(setting: &str) -> Finding {
+    let effect = if setting == "routing" {
+        "its endpoints didn't get `dataRules` and `timeRules`, and now follow the strict rules"
+    } else {
+        "its old entries may have another meaning now"
+    };
+    let what = format!("the setting {setting} was too large to be migrated during the upgrade, so {effect}");
+    let todo = "remove unused entries or apps, and apply the changelog's upgrade steps to this setting by hand. Any change of the \
+                setting ends this issue";
+    Finding {
+        subject: setting.to_owned(),
+        ..Finding::new("setting-not-migrated", State::Degraded, what, todo)
+    }
+}
