@@ -90,27 +90,13 @@ impl Target<'_> {
     }
 }
 
-/// [`create_with`] with the default options.
-///
-/// # Errors
-/// See there.
-pub async fn create(
-    nodes: &impl Nodes,
-    store: &Store,
-    key: Option<&Sealer>,
-    now_ms: u64,
-    report: impl Fn(String),
-) -> Result<Made, ArchiveError> {
-    create_with(nodes, store, key, now_ms, CreateOptions::default(), report).await
-}
-
 /// Backs up a hub, encrypted with `key` if there is one. `now_ms` is in milliseconds since 1970. `report` receives a line for
 /// each group and for each warning.
 ///
 /// # Errors
 /// If the location belongs to another hub, no node supplies a group, retention overtakes the backup, or a write fails.
 /// `prune` removes what was written until then.
-pub async fn create_with(
+pub async fn create(
     nodes: &impl Nodes,
     store: &Store,
     key: Option<&Sealer>,
@@ -340,7 +326,7 @@ fn refuse_gap(target: Target<'_>, first: Option<&Copy>, second: &Taken) -> Resul
     }
     Err(ArchiveError::Unusable(format!(
         "{} has deleted entries that were written during the backup, so a restore couldn't bring it to the same time as \
-         the others. Its node has a nearly full disk, was unavailable or runs an earlier release, or its stream is new: \
+         the others. Its node has a nearly full disk or was unavailable, or its stream is new: \
          make the backup again",
         target.name(second.group)
     )))

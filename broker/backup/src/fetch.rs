@@ -164,7 +164,10 @@ mod tests {
         let newest = backup(&store, 20, vec![shared]).await;
         piece(&store, "groups/1/being-made.fls").await;
         let now = list(&store).await.map(|_| newest.made_ms).unwrap();
-        assert_eq!(prune(&store, 100, now).await.unwrap(), Pruned { backups: 1, pieces: 1 });
+        assert_eq!(
+            prune(&store, 100, now, crate::Check::default(), drop).await.unwrap(),
+            Pruned { backups: 1, pieces: 1 }
+        );
         assert_eq!(list(&store).await.unwrap(), std::slice::from_ref(&newest));
         verify(&store, &newest).await.unwrap();
         let folder = tempfile::tempdir().unwrap();

@@ -28,7 +28,6 @@
 #![deny(missing_docs)]
 
 mod catalog;
-mod compat;
 mod create;
 mod encryption;
 mod fetch;
@@ -51,12 +50,12 @@ mod verify_earlier_pieces;
 mod writer;
 
 pub use catalog::{Catalog, Choice, Unreadable, list};
-pub use create::{CreateOptions, Made, create, create_with};
+pub use create::{CreateOptions, Made, create};
 pub use fetch::{fetch, verify};
 pub use group_name::group_name;
 pub use log_holds::HOLD_ID_PREFIX;
 pub use manifest::{Backup, Copy, Piece, SkippedPartition};
-pub use prune::{Pruned, prune, prune_with};
+pub use prune::{Pruned, prune};
 pub use restore_source::{RestoreOptions, RestoreSource};
 pub use restore_surveys::SurveyFolder;
 pub use schedule::Schedule;
@@ -72,9 +71,6 @@ use fleetline_types::streams::NamedStream;
 use object_store::ObjectStore;
 use thiserror::Error;
 
-#[doc(hidden)]
-pub use compat::ORIGIN_LEVEL;
-
 /// A backup location.
 pub type Store = Arc<dyn ObjectStore>;
 
@@ -83,7 +79,7 @@ pub trait Nodes: Sync {
     /// The cluster's metadata, from any node.
     fn metadata(&self) -> impl Future<Output = Result<Metadata, Refusal>> + Send;
 
-    /// The id that the hub drew when it was founded; empty if it was founded below the level of `Feature::HubOrigin`. It
+    /// The id that the hub drew when it was founded; empty if it was founded by release 0.2.0 or earlier. It
     /// tells apart two hubs that have the same cluster id because they were founded with the same cluster key. `None`: not
     /// known.
     fn origin(&self) -> impl Future<Output = Result<Option<String>, Refusal>> + Send {

@@ -2,7 +2,7 @@
 //!
 //! Called by `create`. `broker/node` has the other side.
 //!
-//! A hold is no guarantee: a node may restart, have a nearly full disk, or run release 0.3.0. So a failed request is no error,
+//! A hold is no guarantee: a node may restart or have a nearly full disk. So a failed request is no error,
 //! and `create` checks the second round for gaps.
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use crate::Nodes;
 /// An [`ArchiveRequest`] whose ID starts with this prefix asks for no data. The rest of the ID names a backup.
 ///
 /// With `after`, the node keeps the group's log from that entry on, and renews the backup's other holds. Without it, the node ends
-/// all holds of the backup. Release 0.3.0 answers that it has no such transfer.
+/// all holds of the backup.
 pub const HOLD_ID_PREFIX: &str = "hold/";
 /// A node ends the holds of a backup after 30 minutes without a request.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(300);
@@ -145,7 +145,8 @@ mod tests {
     async fn the_log_is_held_from_the_first_round_to_the_second() {
         let store: Store = Arc::new(InMemory::new());
         let nodes = Trimming::default();
-        let backup = create(&nodes, &store, None, 5, drop).await.unwrap().backup;
+        let backup =
+            create(&nodes, &store, None, 5, crate::CreateOptions::default(), drop).await.unwrap().backup;
         let (_, later) = backup.second_round().unwrap();
         assert_eq!((backup.groups[&0].last, later.groups[&0].pieces[0].first), (5, 6));
         assert!(nodes.held_until.lock().is_empty());
@@ -155,7 +156,10 @@ mod tests {
     async fn a_backup_with_a_gap_between_its_rounds_fails() {
         let store: Store = Arc::new(InMemory::new());
         let nodes = Trimming { is_disk_full: true, ..Trimming::default() };
-        let error = create(&nodes, &store, None, 5, drop).await.unwrap_err().to_string();
+        let error = create(&nodes, &store, None, 5, crate::CreateOptions::default(), drop)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("has deleted entries that were written during the backup"), "{error}");
         assert!(list(&store).await.unwrap().is_empty());
         assert!(nodes.held_until.lock().is_empty());

@@ -19,8 +19,7 @@ use object_store::path::Path;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    Backup, Catalog, Check, CreateOptions, Nodes, Refusal, Sealer, Store, create, create_with, fetch, prune,
-    prune_with, verify,
+    Backup, Catalog, Check, CreateOptions, Nodes, Refusal, Sealer, Store, create, fetch, prune, verify,
 };
 
 const PARTITIONS: u32 = 2;
@@ -181,11 +180,11 @@ impl Run {
             CreateOptions { full: self.below(8) == 0, check: self.check(), ..CreateOptions::default() };
         self.hub.outages.store(self.below(3) as u32, Ordering::Relaxed);
         let is_pruned = self.below(3) == 0;
-        let creating = create_with(&self.hub, &self.store, self.key.as_ref(), self.now_ms, options, drop);
+        let creating = create(&self.hub, &self.store, self.key.as_ref(), self.now_ms, options, drop);
         let pruning = async {
             if is_pruned {
                 sleep(RESPONSE_DELAY + RESPONSE_DELAY / 2).await;
-                prune(&self.store, self.now_ms, wall_ms()).await.unwrap();
+                prune(&self.store, self.now_ms, wall_ms(), crate::Check::default(), drop).await.unwrap();
             }
         };
         let backup = tokio::join!(creating, pruning).0.unwrap().backup;
@@ -198,7 +197,14 @@ impl Run {
 
     /// Begins a backup and drops it after it has written the control group.
     async fn kill_backup(&self) {
-        let creating = create(&self.hub, &self.store, self.key.as_ref(), self.now_ms, drop);
+        let creating = create(
+            &self.hub,
+            &self.store,
+            self.key.as_ref(),
+            self.now_ms,
+            crate::CreateOptions::default(),
+            drop,
+        );
         assert!(timeout(RESPONSE_DELAY + RESPONSE_DELAY / 2, creating).await.is_err());
     }
 
@@ -240,7 +246,7 @@ impl Run {
         let before_ms = self.below(self.now_ms as usize + 1) as u64;
         let is_later = self.below(2) == 0;
         let now_ms = wall_ms() + if is_later { 2 * DAY_MS } else { 0 };
-        prune_with(&self.store, before_ms, now_ms, self.check(), drop).await.unwrap();
+        prune(&self.store, before_ms, now_ms, self.check(), drop).await.unwrap();
         self.expect_pruned(before_ms);
         if is_later && Catalog::read(&self.store).await.unwrap().unreadable.is_empty() {
             let mut needed = self.foreign.clone();
@@ -304,7 +310,11 @@ impl Run {
             let other =
                 if self.below(2) == 0 { Hub::new("other", "first") } else { Hub::new("hub", "second") };
             let before = all_files(&self.store).await;
-            let refused = create(&other, &self.store, None, self.now_ms, drop).await.unwrap_err().to_string();
+            let refused =
+                create(&other, &self.store, None, self.now_ms, crate::CreateOptions::default(), drop)
+                    .await
+                    .unwrap_err()
+                    .to_string();
             assert!(refused.contains("this location has backups of"), "seed {}: {refused}", self.seed);
             assert_eq!(all_files(&self.store).await, before);
         }
@@ -351,14 +361,14 @@ async fn each_hub_in_a_shared_location_keeps_its_newest_backup() {
     let (shared, other): (Store, Store) = (Arc::new(InMemory::new()), Arc::new(InMemory::new()));
     let first = Hub::new("first", "");
     let second = Hub::new("second", "");
-    create(&first, &shared, None, 1, drop).await.unwrap();
-    create(&second, &other, None, 2, drop).await.unwrap();
+    create(&first, &shared, None, 1, crate::CreateOptions::default(), drop).await.unwrap();
+    create(&second, &other, None, 2, crate::CreateOptions::default(), drop).await.unwrap();
     for name in all_files(&other).await {
         let bytes = other.get(&name.as_str().into()).await.unwrap().bytes().await.unwrap();
         shared.put(&name.into(), bytes.into()).await.unwrap();
     }
-    create(&second, &shared, None, 3, drop).await.unwrap();
-    prune(&shared, 100, wall_ms()).await.unwrap();
+    create(&second, &shared, None, 3, crate::CreateOptions::default(), drop).await.unwrap();
+    prune(&shared, 100, wall_ms(), crate::Check::default(), drop).await.unwrap();
     let left = Catalog::read(&shared).await.unwrap().backups;
     assert_eq!(left.iter().map(|backup| backup.made_ms).collect::<Vec<_>>(), [1, 3]);
 }
@@ -369,15 +379,18 @@ async fn prune_spares_the_pieces_that_a_running_backup_builds_on() {
     let store: Store = Arc::new(InMemory::new());
     let slow = Hub::new("hub", "");
     let fast = Hub::new("hub", "");
-    create(&fast, &store, None, 1, drop).await.unwrap();
+    create(&fast, &store, None, 1, crate::CreateOptions::default(), drop).await.unwrap();
     slow.outages.store(5, Ordering::Relaxed);
     let overtaking = async {
         sleep(RESPONSE_DELAY).await;
         let full = CreateOptions { full: true, ..CreateOptions::default() };
-        create_with(&fast, &store, None, 3, full, drop).await.unwrap();
-        assert_eq!(prune(&store, 100, wall_ms()).await.unwrap().backups, 1);
+        create(&fast, &store, None, 3, full, drop).await.unwrap();
+        assert_eq!(prune(&store, 100, wall_ms(), crate::Check::default(), drop).await.unwrap().backups, 1);
     };
-    let made = tokio::join!(create(&slow, &store, None, 2, drop), overtaking).0.unwrap();
+    let made =
+        tokio::join!(create(&slow, &store, None, 2, crate::CreateOptions::default(), drop), overtaking)
+            .0
+            .unwrap();
     assert_eq!(made.new_bytes, 0);
     verify(&store, &made.backup).await.unwrap();
 }
@@ -385,12 +398,19 @@ async fn prune_spares_the_pieces_that_a_running_backup_builds_on() {
 #[tokio::test(start_paused = true)]
 async fn a_backup_fails_when_a_reused_piece_disappears_while_it_runs() {
     let (store, hub): (Store, _) = (Arc::new(InMemory::new()), Hub::new("hub", ""));
-    let first = create(&hub, &store, None, 1, drop).await.unwrap().backup;
+    let first = create(&hub, &store, None, 1, crate::CreateOptions::default(), drop).await.unwrap().backup;
     let expiring = async {
         sleep(RESPONSE_DELAY / 2).await;
         store.delete(&first.groups[&0].pieces[0].object.as_str().into()).await.unwrap();
     };
-    let failed = tokio::join!(create(&hub, &store, None, 2, drop), expiring).0.unwrap_err();
+    let failed = tokio::join!(create(&hub, &store, None, 2, crate::CreateOptions::default(), drop), expiring)
+        .0
+        .unwrap_err();
     assert!(failed.to_string().contains("removed while"), "{failed}");
-    verify(&store, &create(&hub, &store, None, 3, drop).await.unwrap().backup).await.unwrap();
+    verify(
+        &store,
+        &create(&hub, &store, None, 3, crate::CreateOptions::default(), drop).await.unwrap().backup,
+    )
+    .await
+    .unwrap();
 }

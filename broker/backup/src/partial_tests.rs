@@ -11,7 +11,7 @@ use object_store::memory::InMemory;
 
 use crate::{
     ArchiveError, Backup, Catalog, CreateOptions, Nodes, Refusal, RestoreOptions, RestoreSource, Store,
-    create_with, list, prune, verify,
+    create, list, prune, verify,
 };
 
 /// The group of partition 1.
@@ -55,11 +55,11 @@ async fn back_up(
     unavailable: Option<GroupId>,
     options: CreateOptions,
 ) -> Result<Backup, ArchiveError> {
-    Ok(create_with(&Hub { last: time, unavailable }, store, None, time, options, drop).await?.backup)
+    Ok(create(&Hub { last: time, unavailable }, store, None, time, options, drop).await?.backup)
 }
 
 async fn times_after_prune(store: &Store) -> Vec<u64> {
-    prune(store, u64::MAX, u64::MAX).await.unwrap();
+    prune(store, u64::MAX, u64::MAX, crate::Check::default(), drop).await.unwrap();
     let backups = list(store).await.unwrap();
     for backup in &backups {
         verify(store, backup).await.unwrap();

@@ -32,20 +32,12 @@ pub struct Pruned {
     pub pieces: usize,
 }
 
-/// [`prune_with`] with the default check and without warnings.
-///
-/// # Errors
-/// When the store doesn't answer, or refuses to delete.
-pub async fn prune(store: &Store, before_ms: u64, now_ms: u64) -> Result<Pruned, ArchiveError> {
-    prune_with(store, before_ms, now_ms, Check::default(), drop).await
-}
-
 /// Removes the backups that began before `before_ms`, and the pieces that no backup needs any more. The newest intact backup
 /// of each hub stays; `check` says how it is examined. `warn` gets a line for each problem that is found.
 ///
 /// # Errors
 /// When the store doesn't answer, or refuses to delete.
-pub async fn prune_with(
+pub async fn prune(
     store: &Store,
     before_ms: u64,
     now_ms: u64,
@@ -285,7 +277,7 @@ mod tests {
         for piece in &pieces {
             store.put(piece, "leftover".into()).await.unwrap();
         }
-        let error = prune(&store, 0, u64::MAX).await.unwrap_err().to_string();
+        let error = prune(&store, 0, u64::MAX, crate::Check::default(), drop).await.unwrap_err().to_string();
         assert!(error.contains("Permission denied"), "{error}");
         assert!(store.head(&pieces[0]).await.is_ok() && store.head(&pieces[1]).await.is_err());
     }

@@ -363,12 +363,8 @@ impl Control {
         let voters = group.map(|group| group.status().voters).unwrap_or_default();
         let members = || self.view().nodes.keys().copied().chain(self.driver.transport().peers()).collect();
         let nodes: BTreeSet<NodeId> = if voters.is_empty() { members() } else { voters };
-        // The feature level only rises. With a stale level a command may be rejected, but is never sent too early.
-        let level = self.view().settings.feature_level;
-        let (head, body) =
-            command.encode_entry(level).map_err(|error| HubError::Invalid(error.to_string()))?;
-        let command =
-            Command { head: fleetline_cluster::entry_time::add(head, self.clock.wall(), level), body };
+        let (head, body) = command.encode_entry();
+        let command = Command { head: fleetline_cluster::entry_time::add(&head, self.clock.wall()), body };
         let answer = self.driver.propose_anywhere(GroupId::CONTROL, command, &nodes, PROPOSAL_TIMEOUT).await;
         let reply = answer.map_err(|error| match error {
             ForwardError::NoLeader { reason, .. } => {

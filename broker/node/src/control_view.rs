@@ -2,8 +2,8 @@
 //!
 //! The control group's state machine publishes each state that it has applied. A node that the log doesn't reach can also get
 //! newer credential settings from a peer (`settings_lease`). They replace its own until the log has caught up, and are never
-//! stored. The same holds for a higher feature level, without which the node would neither copy waiting MQTT messages nor raise
-//! alarms. The catalog of named streams is leased too, so it can be newer than the placements.
+//! stored. The same holds for a higher feature level, except for the rise to [`LEVEL_MIN`], which must come from the log
+//! together with its migrations. The catalog of named streams is leased too, so it can be newer than the placements.
 //!
 //! Invariant: the credential settings of the view are those of one committed log index, and that index never decreases.
 
@@ -17,8 +17,8 @@ use fleetline_settings::definitions::{
     access, alarm_rules, app_sign_in, authorities, fleet, mqtt, mqtt_anonymous, mqtt_auth_service,
     mqtt_groups, oidc, policies, signalr,
 };
-use fleetline_types::FEATURE_LEVEL;
 use fleetline_types::streams::CATALOG_SETTING;
+use fleetline_types::{FEATURE_LEVEL, LEVEL_MIN};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -106,7 +106,7 @@ impl ControlView {
     pub(crate) fn learn_level(&self, level: u32) {
         let _ordered = self.index.lock();
         let state = self.state.borrow().clone();
-        if level > state.settings.feature_level && level <= FEATURE_LEVEL {
+        if (LEVEL_MIN..level).contains(&state.settings.feature_level) && level <= FEATURE_LEVEL {
             self.learned_level.store(level, Ordering::Relaxed);
             self.replace(&state);
         }
@@ -127,7 +127,7 @@ impl ControlView {
         let mut next = Cow::Borrowed(next);
         let level = self.learned_level.load(Ordering::Relaxed);
         if next.settings.feature_level < level {
-            next.to_mut().assume_feature_level(level);
+            next.to_mut().settings.feature_level = level;
         }
         self.state.send_if_modified(|seen| {
             let changed = **seen != *next;
@@ -180,10 +180,26 @@ mod tests {
     #[test]
     fn a_learned_feature_level_never_falls_and_is_supported() {
         let (view, seen) = ControlView::new();
+        let mut applied = state(&[]);
+        applied.settings.feature_level = LEVEL_MIN;
+        view.publish(4, &applied);
         for level in [FEATURE_LEVEL, FEATURE_LEVEL + 1, 0] {
             view.learn_level(level);
-            view.publish(5, &state(&[]));
+            view.publish(5, &applied);
             assert_eq!(seen.borrow().settings.feature_level, FEATURE_LEVEL);
+        }
+    }
+
+    /// Otherwise a node that has missed the rise would start its services with settings that aren't migrated.
+    #[test]
+    fn the_rise_to_the_lowest_supported_level_is_never_learned() {
+        let (view, seen) = ControlView::new();
+        let mut applied = state(&[]);
+        applied.settings.feature_level = LEVEL_MIN - 1;
+        view.publish(4, &applied);
+        for level in [LEVEL_MIN, FEATURE_LEVEL] {
+            view.learn_level(level);
+            assert_eq!(**seen.borrow(), applied);
         }
     }
 

@@ -414,8 +414,7 @@ impl NodeDevices {
 
 /// Reads the hub's settings from the control state.
 fn settings_of(state: &ControlState, host_name: &str, host_names: &[String]) -> HubSettings {
-    let stored =
-        |name: &str| state.hub.get(name).map(|setting| (setting.version, state.hub_value_in_effect(name)));
+    let stored = |name: &str| state.hub.get(name).map(|setting| (setting.version, setting.value.clone()));
     HubSettings::read(host_name, host_names, stored)
 }
 

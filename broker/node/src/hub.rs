@@ -2,7 +2,6 @@
 
 mod access_setting;
 pub(crate) mod admin;
-mod audit_report;
 pub(crate) mod forwarding;
 pub(crate) mod partition_end;
 pub(crate) mod read_counter;
@@ -18,7 +17,9 @@ use fleetline_devices::OUTBOX_PRODUCER;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::memory_pool::{MemoryPool, Purpose};
 use fleetline_hub::named_streams;
-use fleetline_hub::stream::{Appended, Hub, HubError, Metadata, ReadReply, Reply, Request, leading};
+use fleetline_hub::stream::{
+    Appended, ClusterChange, Hub, HubError, Metadata, ReadReply, Reply, Request, leading,
+};
 use fleetline_native::model::Release;
 use fleetline_partition::Partition;
 use fleetline_raft_driver::Driver;
@@ -86,6 +87,7 @@ impl NodeHub {
 
     /// Like [`NodeHub::partition`], and asks the control group about a stream that this node doesn't know.
     async fn find_partition(&self, partition: PartitionId) -> Result<Arc<Partition>, HubError> {
+        self.admin.readiness.check_serves()?;
         let found = self.partition(partition);
         if found.is_err() {
             self.check_issued(partition).await?;
@@ -113,7 +115,18 @@ impl NodeHub {
     }
 }
 
-/// Logs a final refusal of a consumer group, because members of earlier releases retry it without telling anyone.
+/// Whether a request only asks about the cluster, or ends the wait for its feature level.
+fn is_answered_in_first_phase(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Metadata
+            | Request::LocalPartitions
+            | Request::Report(_)
+            | Request::Change(ClusterChange::FinishUpgrade)
+    )
+}
+
+/// Logs a final refusal of a consumer group, so that the operator sees it too.
 fn log_refusal(group: &str, error: &HubError) {
     static LIMIT: LogLimit = LogLimit::new();
     if matches!(error, HubError::Invalid(_))
@@ -170,11 +183,7 @@ impl Hub for NodeHub {
         partition: PartitionId,
         before: Option<Offset>,
     ) -> Result<Offset, HubError> {
-        let hosted = self.find_partition(partition).await?;
-        // A new partition may not have reached the cluster's level yet.
-        let level = self.control.view().settings.feature_level;
-        hosted.follow_level(level).await?;
-        hosted.delete_records(before).await
+        self.find_partition(partition).await?.delete_records(before).await
     }
 
     fn metadata(&self) -> Metadata {
@@ -215,6 +224,9 @@ impl Hub for NodeHub {
     }
 
     async fn call(&self, request: Request) -> Result<Reply, HubError> {
+        if !is_answered_in_first_phase(&request) {
+            self.admin.readiness.check_serves()?;
+        }
         if let Some(partition) = leading(&request, self.partitions) {
             self.check_issued(partition).await?;
         }
@@ -267,10 +279,6 @@ impl Hub for NodeHub {
                 self.admin.change(change).await?;
                 Reply::Done
             }
-            Request::DrainNode { node, fewer_replicas } => {
-                self.admin.decommissioner.drain(node, fewer_replicas).await?;
-                Reply::Done
-            }
             Request::RecoverPartitions { partitions, lost } => {
                 let planner = crate::recovery::online::plan::RecoveryPlanner {
                     decommissioner: &self.admin.decommissioner,
@@ -285,16 +293,10 @@ impl Hub for NodeHub {
                 let factor = self.admin.decommissioner.replication_factor(set, fewer_replicas).await?;
                 Reply::Report(factor.to_string())
             }
-            Request::SearchAuditLog(query) => {
-                Reply::Report(audit_report::search(&*self.admin.services()?, &query).await?)
-            }
+            Request::SearchAuditLog(query) => Reply::Report(self.admin.search_audit_log(&query).await?),
             Request::AccessSetting { set, version } => {
                 let devices = self.admin.services()?.devices();
                 Reply::Report(access_setting::call(&*devices, set, version).await?.to_string())
-            }
-            Request::ChangeLeaders(change) => {
-                crate::placement::leader_commands::change(&self.control, change).await?;
-                Reply::Done
             }
             Request::CreateJoinToken { valid_for, uses } => {
                 Reply::Token(self.admin.join_tokens.create(valid_for, uses).await?)

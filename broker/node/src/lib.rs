@@ -9,6 +9,7 @@
 //! - `membership`: joining and leaving the cluster
 //! - `two_hubs`: keeps a new or restored hub from serving beside the nodes of the original hub
 //! - `placement`: moves replicas and leaders
+//! - `feature_level`: migrates the settings and raises the cluster's level
 //! - `pki`: certificates and authentication
 //! - `storage`: the data directory
 //! - `development`: the fixed keys and the restrictions of `fleetline dev`
@@ -28,12 +29,12 @@
 
 mod addresses;
 mod backup;
-mod compat;
 mod control_group;
 mod control_view;
 pub mod development;
 mod devices;
 mod error;
+mod feature_level;
 mod health;
 mod hub;
 mod hub_name;
@@ -59,18 +60,16 @@ mod wiring;
 const _: () =
     assert!(cfg!(debug_assertions) || !fleetline_types::zoo::ENABLED, "release builds have no planted bugs");
 
-pub use backup::restore::{
-    RestoreReport, RestoreRequest, restore, restore_as_requested, restore_hub, restore_with_report,
-};
+pub use backup::restore::{RestoreReport, RestoreRequest, restore};
 pub use backup::restore_parts::{PartNumber, RestorePart};
-pub use compat::open_backups;
 pub use error::NodeError;
 pub use fleetline_backup::RestoreOptions;
+pub use fleetline_health::{Finding, State as HealthState};
 pub use local_api::LocalApi;
 pub use membership::join::{JoinPlan, check_unused_token, fetch_authority, prepare_join};
 pub use membership::reachability::check_reachable;
 pub use membership::removed_node::RemovedNode;
-pub use membership::seeds::{ClusterKey, Next, gather, gather_with_key_file};
+pub use membership::seeds::{ClusterKey, Next, gather};
 pub use memory::{cgroup_memory_limit, check_memory, fit_to_memory, threads_for_memory};
 pub use node::Node;
 pub use recovery::Recovery;
@@ -79,8 +78,7 @@ pub use storage::data_dir::{DataDir, Identity};
 pub use storage::data_key::sealer_of;
 pub use storage::ownership::FolderOwner;
 
-/// The steps of a recovery and of a restore that need no real disk and no real clock. Only for `jepsen/sim`, and not stable.
-#[doc(hidden)]
+/// The steps of a recovery and of a restore that need no real disk and no real clock. `jepsen/sim` runs them.
 pub mod steps {
     pub use crate::backup::after_restore::{NewerAccess, Restored, copy_rows, document_kinds};
     pub use crate::recovery::journal::Journal;

@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use fleetline_access::policy::{Policy, Right};
+use fleetline_health::Finding;
 use fleetline_http_frontend::{HttpContext, PeerInfo};
 use tokio::io::DuplexStream;
 
-use crate::health::readiness::Readiness;
+use crate::health::issues::Health;
 
 /// The bytes that each direction of a connection buffers.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -18,7 +19,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 #[derive(Clone)]
 pub struct LocalApi {
     pub(crate) http: Arc<HttpContext>,
-    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) health: Arc<Health>,
 }
 
 impl LocalApi {
@@ -49,18 +50,18 @@ impl LocalApi {
         ))
     }
 
-    /// The cluster's feature level.
-    pub fn feature_level(&self) -> u32 {
-        self.http.gateway.hub.feature_level()
+    /// Replaces the health issues of this node's hub file.
+    pub fn report_hub_file(&self, findings: Vec<Finding>) {
+        *self.health.hub_file.lock() = findings;
     }
 
     /// Whether the node is ready, apart from its hub file.
     pub fn is_working(&self) -> bool {
-        self.readiness.check_working().is_ok()
+        self.health.readiness.check_working().is_ok()
     }
 
     /// Lets the node report ready. A node with the option `apply` waits for this call.
     pub fn release_readiness(&self) {
-        *self.readiness.held.lock() = None;
+        *self.health.readiness.held.lock() = None;
     }
 }

@@ -30,6 +30,7 @@ pub struct Node {
     pub(crate) control: Control,
     pub(crate) history: Arc<crate::storage::incarnation::HistoryFiles>,
     pub(crate) readiness: Arc<Readiness>,
+    pub(crate) health: Arc<crate::health::issues::Health>,
     pub(crate) tasks: tokio::task::JoinSet<()>,
     pub(crate) frontends: Frontends,
     pub(crate) http: Arc<HttpContext>,
@@ -133,7 +134,7 @@ impl Node {
 
     /// The node's REST API and readiness, for applying a hub file.
     pub fn local_api(&self) -> LocalApi {
-        LocalApi { http: self.http.clone(), readiness: self.readiness.clone() }
+        LocalApi { http: self.http.clone(), health: self.health.clone() }
     }
 
     /// Waits for a fatal error.

@@ -24,23 +24,23 @@ pub(crate) const DIGEST: u32 = 9;
 pub(crate) const DIFFERS: u32 = 10;
 /// A node that has started asks a peer to connect to it, and which other nodes work.
 pub(crate) const GREET: u32 = 11;
-/// A question about workflow runs. From feature level 3 on.
+/// A question about workflow runs.
 pub(crate) const RUNS: u32 = 12;
 /// A long poll for the partitions that a node leads.
 pub(crate) const LEADERS: u32 = 13;
-/// A batch of requests of device sessions. From feature level 3 on.
+/// A batch of requests of device sessions.
 pub(crate) const ASK_BATCH: u32 = 14;
-/// Asks for the condition of a node's disk and links. Nodes that support feature level 4 answer it.
+/// Asks for the condition of a node's disk and links.
 pub(crate) const CONDITION: u32 = 15;
-/// Asks whether the sender's advertised address leads to it. Releases up to 0.4.0 refuse it.
+/// Asks whether the sender's advertised address leads to it.
 pub(crate) const CHECK_ADDRESS: u32 = 19;
-/// Asks for a lease on the credential settings. Sent once all nodes know feature level 4.
+/// Asks for a lease on the credential settings.
 pub(crate) const RENEW_LEASE: u32 = 20;
-/// Announces a revocation. Sent once all nodes know feature level 4.
+/// Announces a revocation.
 pub(crate) const REVOKE: u32 = 21;
-/// Asks for a node's retention settings and the end of its control log. Nodes that support feature level 4 answer it.
+/// Asks for a node's retention settings and the end of its control log.
 pub(crate) const RETENTION: u32 = 22;
-/// Deletes the oldest records of a partition. From feature level 4 on.
+/// Deletes the oldest records of a partition.
 pub(crate) const DELETE_RECORDS: u32 = 26;
-/// Asks for a node's replicas, to plan a recovery of partitions. From feature level 5 on.
+/// Asks for a node's replicas, to plan a recovery of partitions.
 pub(crate) const SURVEY: u32 = 30;

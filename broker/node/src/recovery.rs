@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! fleetline recover   plan ──► report ──► (the operator agrees) ──► run      on the data directory of a stopped node
-//! fleetline serve     finish: the level rises, the lost nodes are removed, and the recovery is recorded
+//! fleetline serve     finish: the lost nodes are removed, and the recovery is recorded
 //! ```
 //!
 //! This node becomes the only member of each group (`take_over`). The cluster starts a new *era*, which
@@ -41,7 +41,7 @@ use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_env::real::RealClock;
 use fleetline_types::utc::format_time;
-use fleetline_types::{Feature, GroupId, PartitionId};
+use fleetline_types::{GroupId, LEVEL_MIN, PartitionId};
 
 use self::finish::Recovered;
 use self::replica::Replica;
@@ -77,10 +77,6 @@ pub struct Recovery {
     plan: Option<Plan>,
     /// The feature level in the control state.
     cluster_level: u32,
-    /// The level may rise, because every node that continues runs this release and the operator needs no rollback.
-    may_raise_level: bool,
-    /// The highest level that all members have announced.
-    level_known_by_all: u32,
     /// When the log was last written, in milliseconds since 1970.
     written_ms: u64,
 }
@@ -215,8 +211,6 @@ impl Recovery {
             others,
             plan: None,
             cluster_level: state.settings.feature_level,
-            may_raise_level: true,
-            level_known_by_all: state.level_known_by_all(),
             written_ms,
         })
     }
@@ -261,28 +255,7 @@ impl Recovery {
                  from both (`fleetline recover --survey`)"
             )));
         }
-        let may_raise_level = Feature::CompatibilityOptions.is_enabled_at(self.level_known_by_all);
-        Ok(Recovery { others_continue: true, others: BTreeMap::new(), may_raise_level, ..self })
-    }
-
-    /// Keeps a feature level below 4, so that a rollback stays possible. A stream that replaces a lost stream then starts at
-    /// offset 0.
-    #[must_use]
-    pub fn keeping_level(self) -> Recovery {
-        Recovery { may_raise_level: false, ..self }
-    }
-
-    /// The hub's feature level after the recovery. A survivor without the control group leaves raising it to another survivor.
-    fn level_afterward(&self) -> u32 {
-        let rises = self.may_raise_level && (self.needs_higher_level() || !self.others_continue);
-        let is_low = !Feature::StreamOrigins.is_enabled_at(self.cluster_level);
-        if rises && is_low { Feature::CompatibilityOptions.level() } else { self.cluster_level }
-    }
-
-    /// Whether streams may be lost, and the level is too low to start their successors above their offsets.
-    fn needs_higher_level(&self) -> bool {
-        !Feature::StreamOrigins.is_enabled_at(self.cluster_level)
-            && self.groups.iter().any(|replica| replica.group() == GroupId::CONTROL)
+        Ok(Recovery { others_continue: true, others: BTreeMap::new(), ..self })
     }
 
     /// The cluster's id, which the operator must type to confirm.
@@ -324,16 +297,14 @@ impl Recovery {
              some records again. Lost changes are undone: disable devices and replace keys again if you did so shortly \
              before the loss.\n",
         );
-        if self.needs_higher_level() && self.may_raise_level {
-            text.push_str(
-                "\nThe feature level rises to 5 at the next start, so that the consumers of lost streams skip no records. \
-                 Release 0.4.0 and earlier releases can't run the hub afterward. If you must roll back, use --keep-level on \
-                 every survivor.\n",
-            );
-        } else if self.needs_higher_level() {
-            text.push_str(
-                "\nThe hub stays below feature level 4, so new streams start at offset 0. If a named stream is missing afterward \
-                 and you create it again, move its consumers to the start. They would otherwise skip records.\n",
+        if self.cluster_level < LEVEL_MIN
+            && self
+                .groups
+                .iter()
+                .any(|replica| replica.remains.last.is_some() && replica.group() == GroupId::CONTROL)
+        {
+            text += &format!(
+                "\nThe feature level rises to {LEVEL_MIN} at the next start. Release 0.4.0 and earlier releases can't run the hub afterward.\n"
             );
         }
         if !self.others.is_empty() {
@@ -349,8 +320,7 @@ impl Recovery {
     /// # Errors
     /// If the data directory can't be written. The recovery can then be repeated.
     pub async fn run(self) -> Result<(), NodeError> {
-        let (cluster_level, level_afterward) = (self.cluster_level, self.level_afterward());
-        let raises_level = self.needs_higher_level() && self.may_raise_level;
+        let cluster_level = self.cluster_level;
         let Recovery { data, identity, life, storage, groups, known, others, others_continue, plan, .. } =
             self;
         let this = identity.node_id();
@@ -364,7 +334,6 @@ impl Recovery {
             at: format_time(now_ms()),
             survivor: identity.node,
             lost: others.keys().copied().collect(),
-            raises_level,
         };
         let leads = plan.as_ref().is_none_or(|plan| plan.leads(this));
         if leads && groups.iter().any(|replica| replica.group() == GroupId::CONTROL) {
@@ -380,7 +349,6 @@ impl Recovery {
             clock: &RealClock::new(),
             partitions: identity.partitions,
             cluster_level,
-            level_afterward,
             others_continue,
         };
         take_over.run(&groups, &known, plan.as_ref()).await?;

@@ -256,8 +256,7 @@ impl LocalReplicas {
             }
             let Some(hosted) = self.start_if_intact(*partition).await? else { continue };
             if makes {
-                // All replicas vote from the start, so that even the first write needs a majority. This needs no feature
-                // level: nodes of any release learn the voters from the group's log.
+                // All replicas vote from the start, so that even the first write needs a majority.
                 hosted.group().initialize(&placement.replicas.iter().copied().collect()).await?;
             }
         }

@@ -170,7 +170,7 @@ impl NodeServices {
         }
         let mut resources = all.resources();
         resources.extend(functions.clone().into_iter().flat_map(Service::resources));
-        all.add(fleetline_http_frontend::HubFileApi::with_options(cluster.clone(), resources, hub_file));
+        all.add(fleetline_http_frontend::HubFileApi::new(cluster.clone(), resources, hub_file));
         let before_functions = all.clone();
         // Function apps come last, because their routes can claim any path.
         if let Some(functions) = &functions {

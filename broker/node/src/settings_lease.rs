@@ -9,8 +9,7 @@
 //! explains why.
 //!
 //! Renewals don't involve the control group's leader or its log. They continue during an election, and the group stays
-//! quiescent. A hub with one node needs no lease. Nodes of release 0.3.0 grant no leases, so during an upgrade a node renews its
-//! lease by catching up with the leader. Otherwise a node that is cut off would never learn that leases have started.
+//! quiescent. A hub with one node needs no lease.
 //!
 //! The front ends decide which requests need the lease (`fleetline_hub::devices::settings_lease`).
 
@@ -29,7 +28,7 @@ use fleetline_hub::periodic;
 use fleetline_native::HubError;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_transport::Lane;
-use fleetline_types::{Feature, GroupId, NodeId};
+use fleetline_types::{GroupId, NodeId};
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all, unfold};
 use parking_lot::Mutex;
@@ -69,16 +68,6 @@ enum Status {
     Renewed(Moment),
     /// The last renewal has failed.
     Lost,
-}
-
-/// The source that confirms this node's settings.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Grantor {
-    /// The hub has no other node, and this node has replayed its log.
-    Nobody,
-    /// The control group's leader, because some nodes run an earlier release.
-    Leader,
-    Witnesses,
 }
 
 /// This node's lease, and the leases that it grants.
@@ -162,7 +151,7 @@ impl SettingsLease {
     /// # Errors
     /// `Unknown` if too few nodes answer.
     pub(crate) async fn complete_revocation(&self) -> Result<(), HubError> {
-        if self.grantor() != Grantor::Witnesses {
+        if self.control.is_alone() {
             return Ok(());
         }
         timeout(REVOCATION_TIMEOUT, self.announce_revocation()).await.map_err(|_| {
@@ -202,21 +191,10 @@ impl SettingsLease {
         status.filter(|status| !status.joint).map(|status| status.voters).unwrap_or_default()
     }
 
-    fn grantor(&self) -> Grantor {
-        let state = self.control.view();
-        let has_earlier_release = !state.nodes.is_empty()
-            && !Feature::SettingsLease
-                .is_enabled_at(state.level_known_by_all().max(state.settings.feature_level));
-        match (self.control.is_alone(), has_earlier_release) {
-            (true, _) => Grantor::Nobody,
-            (false, true) => Grantor::Leader,
-            (false, false) => Grantor::Witnesses,
-        }
-    }
-
-    async fn until_grantor_is_not(&self, grantor: Grantor) {
+    /// Returns when this node is alone in its hub, or when it no longer is.
+    async fn until_alone_is(&self, is_alone: bool) {
         let mut applied = self.control.applied();
-        while self.grantor() == grantor {
+        while self.control.is_alone() != is_alone {
             if applied.changed().await.is_err() {
                 // The node is stopping.
                 std::future::pending::<()>().await;
@@ -226,14 +204,11 @@ impl SettingsLease {
 
     async fn keep_renewing(&self) {
         loop {
-            let grantor = self.grantor();
-            if grantor != Grantor::Witnesses {
-                // The next witness must expect leases that the leader has confirmed.
+            if self.control.is_alone() {
+                // The next witness must not rely on grants from before this time.
                 *self.witness.lock() = None;
-            }
-            if grantor == Grantor::Nobody {
                 self.status.send_replace(Status::Unneeded);
-                self.until_grantor_is_not(grantor).await;
+                self.until_alone_is(false).await;
                 // A lone node has made all revocations itself.
                 self.status.send_replace(Status::Renewed(self.now()));
                 continue;
@@ -245,13 +220,11 @@ impl SettingsLease {
                 }
             };
             let status = tokio::select! {
-                () = self.until_grantor_is_not(grantor) => continue,
-                () = self.ask_majority(), if grantor == Grantor::Witnesses => Status::Renewed(asked),
-                () = self.catch_up(), if grantor == Grantor::Leader => Status::Renewed(asked),
+                () = self.until_alone_is(true) => continue,
+                () = self.ask_majority() => Status::Renewed(asked),
                 () = gives_up => Status::Lost,
             };
-            // The leader's answer doesn't count if it has shown that the upgrade is over.
-            if self.grantor() != grantor {
+            if self.control.is_alone() {
                 continue;
             }
             match (self.status.send_replace(status), status) {

@@ -4,6 +4,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod client_context;
 mod development_http;
 mod development_setup;
+mod first_phase;
 pub(crate) mod frontends;
 pub(crate) mod listeners;
 mod mqtt_quic;

@@ -9,16 +9,14 @@ use clap::{Args, Subcommand, ValueEnum};
 use fleetline_backup::store::METADATA_SERVICE;
 use fleetline_backup::{
     ArchiveError, Backup, Catalog, Check, CreateOptions, Made, Schedule, Sealer, SkippedPartition, Store,
-    Throttle, create_with, open_backups, open_existing_backups, prune_with, verify,
+    Throttle, open_backups, open_existing_backups, prune, verify,
 };
-use fleetline_cli::output::{print, print_json, progress, text_or_json};
+use fleetline_cli::output::{Format, print, progress};
 use fleetline_cli::{CliError, ContextArgs};
-use fleetline_client::Admin;
 use fleetline_client::model::ClusterChange;
 use fleetline_config::{KeySource, ObjectPlace};
 use fleetline_node::{NodeError, sealer_of};
 use fleetline_telemetry::{LogFormat, init_logs};
-use fleetline_types::Feature;
 use fleetline_types::utc::format_time;
 use fleetline_values::{parse_duration, parse_size, parse_time};
 use tokio::time::Instant;
@@ -218,12 +216,12 @@ fn mebibytes(bytes: u64) -> String {
 ///
 /// # Errors
 /// The failure, with a hint for the next step.
-pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), CliError> {
+pub async fn run(context: &ContextArgs, command: BackupCommand, format: Format) -> Result<(), CliError> {
     match command {
-        BackupCommand::Create(args) => create(context, &args).await,
+        BackupCommand::Create(args) => create(context, &args, format).await,
         BackupCommand::List { place } => {
             let catalog = Catalog::read(&place.open_existing().await?).await.map_err(failed)?;
-            if !print_json(&catalog.backups.iter().map(to_json).collect::<Vec<_>>()) {
+            if !format.print_json(&catalog.backups.iter().map(to_json).collect::<Vec<_>>()) {
                 catalog.backups.iter().for_each(|backup| print(&line(backup)));
             }
             catalog.unreadable.iter().for_each(|unreadable| progress(format!("warning: {unreadable}")));
@@ -246,7 +244,7 @@ pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), Cl
                 ArchiveError::Unusable(damage) => failed(catalog.explain_damage(backup, &damage)),
                 error => failed(error),
             })?;
-            print(&text_or_json(&format!("whole: {}", line(backup)), &to_json(backup)));
+            print(&format.text_or_json(&format!("whole: {}", line(backup)), &to_json(backup)));
             Ok(())
         }
         BackupCommand::Prune { place, keep, check } => {
@@ -254,11 +252,11 @@ pub async fn run(context: &ContextArgs, command: BackupCommand) -> Result<(), Cl
             let now = now_ms();
             let before = now.saturating_sub(keep.as_millis() as u64);
             let warn = |warning: String| progress(format!("warning: {warning}"));
-            let pruned = prune_with(&store, before, now, place.check(check), warn).await.map_err(failed)?;
+            let pruned = prune(&store, before, now, place.check(check), warn).await.map_err(failed)?;
             let text = format!("removed {} backups and {} pieces", pruned.backups, pruned.pieces);
             let data =
                 serde_json::json!({ "removedBackups": pruned.backups, "removedPieces": pruned.pieces });
-            print(&text_or_json(&text, &data));
+            print(&format.text_or_json(&text, &data));
             Ok(())
         }
     }
@@ -296,7 +294,7 @@ fn line(backup: &Backup) -> String {
     )
 }
 
-async fn create(context: &ContextArgs, args: &CreateArgs) -> Result<(), CliError> {
+async fn create(context: &ContextArgs, args: &CreateArgs, format: Format) -> Result<(), CliError> {
     let key = args.key.sealer()?;
     args.place.show_warnings();
     let store = open_backups(&args.place.place).await.map_err(failed)?;
@@ -313,7 +311,7 @@ async fn create(context: &ContextArgs, args: &CreateArgs) -> Result<(), CliError
         let text = format!("{}, {} of it new", line(&made.backup), mebibytes(made.new_bytes));
         let mut data = to_json(&made.backup);
         data["newBytes"] = made.new_bytes.into();
-        print(&text_or_json(&text, &data));
+        print(&format.text_or_json(&text, &data));
         Ok::<(), CliError>(())
     };
     args.schedule().run(back_up, |error| progress(format!("error: {error}"))).await
@@ -334,21 +332,13 @@ async fn create_one(
     options.check = args.place.check(args.check);
     options.unlimited_parts = args.place.is_folder();
     let begun = Instant::now();
-    let made = match create_with(&nodes, store, key, now_ms(), options, progress).await {
-        Ok(made) => made,
-        Err(ArchiveError::Cluster(refusal)) if has_nodes_without_backups(&nodes.admin).await => {
-            return Err(failed(format!(
-                "{refusal}\nhint: nodes of release 0.1.0 can't be backed up while they run: stop a node and copy its \
-                 data directory"
-            )));
-        }
-        Err(error) => return Err(failed(error)),
-    };
+    let made =
+        fleetline_backup::create(&nodes, store, key, now_ms(), options, progress).await.map_err(failed)?;
     if made.backup.is_partial() {
         progress(
             "warning: the backup is partial, so health keeps reporting the age of the last complete backup",
         );
-    } else if Feature::HubOrigin.is_enabled_at(made.backup.level) {
+    } else {
         let change =
             ClusterChange::BackupMade { took: begun.elapsed(), warn_after: args.schedule().age_limit() };
         if let Err(error) = nodes.admin.change(change).await {
@@ -356,18 +346,8 @@ async fn create_one(
                 "warning: the backup is good, but the hub may not have recorded its time: {error}"
             ));
         }
-    } else if args.warn_after.is_some() {
-        progress("warning: --warn-after has no effect until `fleetline cluster upgrade finish`");
     }
     Ok(made)
-}
-
-async fn has_nodes_without_backups(admin: &Admin) -> bool {
-    admin.metadata().await.is_ok_and(|metadata| {
-        let known = &metadata.release.known;
-        !Feature::Backups.is_enabled_at(metadata.release.level)
-            && (known.is_empty() || known.iter().any(|(_, level)| !Feature::Backups.is_enabled_at(*level)))
-    })
 }
 
 #[cfg(test)]

@@ -29,10 +29,6 @@ pub struct RecoverArgs {
     /// from its best copy.
     #[arg(long, value_name = "FILE", num_args = 1..)]
     with: Vec<PathBuf>,
-    /// Don't raise the feature level, so that you can still roll back. If you then create a lost stream again, its
-    /// consumers can skip records.
-    #[arg(long)]
-    keep_level: bool,
     /// Don't ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -61,7 +57,6 @@ pub async fn run(args: RecoverArgs) -> Result<(), CliError> {
         surveys => Recovery::plan_with(config, surveys),
     };
     let recovery = look(&config, args.yes, plan).await?;
-    let recovery = if args.keep_level { recovery.keeping_level() } else { recovery };
     output::print(&recovery.report());
     if !args.yes
         && ask(&format!("Type the cluster's id to continue ({})", recovery.cluster()))? != recovery.cluster()

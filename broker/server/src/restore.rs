@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use fleetline_backup::{Store, open_backups};
 use fleetline_cli::{CliError, output};
 use fleetline_config::ObjectPlace;
-use fleetline_node::{PartNumber, RestoreOptions, RestorePart, RestoreRequest, restore_as_requested};
+use fleetline_node::{PartNumber, RestoreOptions, RestorePart, RestoreRequest, restore};
 use fleetline_values::{parse_duration, parse_time};
 
 use crate::backup::{BackupKey, Place, failed, place, without_node};
@@ -51,7 +51,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "ID")]
     hub: Option<String>,
     /// How to handle pending cloud-to-device messages.
-    #[arg(long = "c2d-messages", alias = "commands", value_name = "ACTION", value_enum, default_value_t = Commands::Drop)]
+    #[arg(long = "c2d-messages", value_name = "ACTION", value_enum, default_value_t = Commands::Drop)]
     commands: Commands,
     /// How to handle devices, services and clients whose access was revoked after the backup.
     #[arg(long, value_enum, default_value_t = Revoked::Disable)]
@@ -122,12 +122,13 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
         key: args.key.sealer()?,
     };
     let store = args.place.open_existing().await?;
-    let mut request = RestoreRequest::default();
-    request.hub = args.hub;
-    request.allows_empty_partitions = args.allow_empty_partitions;
-    request.part = args.part.open(&store).await?;
-    request.progress = Some(|line| output::progress(line));
-    let report = restore_as_requested(&config, &store, &options, &request).await.map_err(without_node)?;
+    let request = RestoreRequest {
+        hub: args.hub,
+        allows_empty_partitions: args.allow_empty_partitions,
+        part: args.part.open(&store).await?,
+        progress: Some(|line| output::progress(line)),
+    };
+    let report = restore(&config, &store, &options, &request).await.map_err(without_node)?;
     report.notes.iter().for_each(|note| output::print(note));
     let start = if request.part.is_some() {
         "When all parts are done, start each node with the same --advertise and --peer-listen"

@@ -15,7 +15,7 @@ use fleetline_cli::CliError;
 use fleetline_client::model::ClusterChange;
 use fleetline_client::{Client, ClientError, ClientOptions, HubError, NodeId};
 use fleetline_config::NodeConfig;
-use fleetline_node::{ClusterKey, DataDir, Next, Node, RemovedNode, gather_with_key_file};
+use fleetline_node::{ClusterKey, DataDir, Next, Node, RemovedNode, gather};
 use fleetline_telemetry::Metrics;
 use futures::future::join_all;
 use tokio::time::sleep;
@@ -54,10 +54,17 @@ pub async fn start(config: NodeConfig, metrics: Metrics) -> Result<Node, CliErro
     let is_member = DataDir::is_member(&config).map_err(failed)?;
     let founding_key = if is_member { None } else { join_or_begin(&config).await? };
     let node = match founding_key {
-        Some(key) => Node::begin(config, metrics, &key).await,
-        None => Node::start(config, metrics).await,
+        Some(key) => Node::begin(config.clone(), metrics, &key).await,
+        None => Node::start(config.clone(), metrics).await,
     };
-    let node = node.map_err(failed)?;
+    let node = match node {
+        Ok(node) => node,
+        // The node has learned of its removal in the first phase of its start.
+        Err(_) if !config.instance_id.is_empty() && matches!(RemovedNode::find(&config), Ok(Some(_))) => {
+            return Err(start_over());
+        }
+        Err(error) => return Err(failed(error)),
+    };
     let own = node.id();
     let (predecessors, has_met) = (node.predecessors(), node.met_peers());
     tokio::spawn(async move {
@@ -80,22 +87,28 @@ pub async fn after_removal(config: &NodeConfig, node: Node) -> Result<(), CliErr
     if removed.is_this_instance(config) {
         match removed.idle(config).await.map_err(failed)? {}
     }
-    // A new process image has none of the old node's files, threads and metrics. An exit would count as a crash.
-    let error = std::process::Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec();
-    Err(failed(format!("the removed node can't start over: {error}")))
+    Err(start_over())
+}
+
+/// Replaces the process of a removed node, and returns only if that fails. A new process image has none of the old node's files,
+/// threads and metrics. An exit would count as a crash.
+fn start_over() -> CliError {
+    let exec = |program| std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
+    let error = std::env::current_exe().map_or_else(std::convert::identity, exec);
+    failed(format!("the removed node can't start over: {error}"))
 }
 
 /// Joins the cluster of the seeds. If there is none yet and this node has to begin it, returns the key for that.
 async fn join_or_begin(config: &NodeConfig) -> Result<Option<ClusterKey>, CliError> {
     let mut last_error = String::new();
     loop {
-        let (members, key) = match gather_with_key_file(config).await.map_err(failed)? {
+        let (members, key) = match gather(config).await.map_err(failed)? {
             (Next::Begin, key) => return Ok(Some(key)),
             (Next::Join(members), key) => (members, key),
         };
         let joined = async {
             let admin = connect(members.clone(), &key).await?.admin();
-            let token = admin.create_join_token_for(TOKEN_LIFETIME, 1).await?;
+            let token = admin.create_join_token(TOKEN_LIFETIME, 1).await?;
             serve::join(config, &token).await
         };
         match joined.await {

@@ -195,7 +195,7 @@ pub async fn run_node(args: ServeArgs, mut config: NodeConfig) -> Result<(), Cli
     let host =
         if config.advertise.is_empty() { config.listen.ip().to_string() } else { config.advertise.clone() };
     let instance = format!("{host}:{}", config.listen.port());
-    let exports = fleetline_telemetry::init_instance(&instance, &config.log_level, format, traces::TARGET);
+    let exports = fleetline_telemetry::init(&instance, &config.log_level, format, traces::TARGET);
     let exports = exports.map_err(CliError::Usage)?;
     if exports.has_traces() {
         traces::tie(traces::Propagator { follow: export::follow, parent: export::parent });

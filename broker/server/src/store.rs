@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use fleetline_backup::store::{TrialStep, try_store};
 use fleetline_cli::CliError;
-use fleetline_cli::output::{print, print_json, progress};
+use fleetline_cli::output::{Format, print, progress};
 use fleetline_config::ObjectPlace;
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ pub enum StoreCommand {
     },
 }
 
-pub async fn run(StoreCommand::Check { place }: StoreCommand) -> Result<(), CliError> {
+pub async fn run(StoreCommand::Check { place }: StoreCommand, format: Format) -> Result<(), CliError> {
     if let ObjectPlace::Folder(path) = &place.place {
         if path.iter().any(|name| name == "s3:" || name == "azure:") {
             return Err(failed("a bucket or container needs two slashes, as in s3://bucket/prefix"));
@@ -30,7 +30,7 @@ pub async fn run(StoreCommand::Check { place }: StoreCommand) -> Result<(), CliE
         progress(format!("trying the directory {}", path.display()));
     }
     let steps = try_store(&place.place).await.map_err(failed)?;
-    if !print_json(&steps.iter().map(to_json).collect::<Vec<_>>()) {
+    if !format.print_json(&steps.iter().map(to_json).collect::<Vec<_>>()) {
         steps.iter().for_each(|step| print(&line(step)));
     }
     let Some(first_error) = steps.iter().find_map(|step| step.error.as_ref()) else { return Ok(()) };

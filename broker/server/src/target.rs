@@ -132,7 +132,7 @@ fn check_same_hub(chosen: &Chosen<'_>, context: &ContextArgs) -> Result<(), CliE
     }
     let directory = context.context.display();
     // A malformed name is an error only for a command that uses it.
-    let doubt = match hub.and_then(|hub| hub.is_hub_of(context, &[])).ok().flatten() {
+    let doubt = match hub.and_then(|hub| hub.is_hub_of(context)).ok().flatten() {
         Some(true) => return Ok(()),
         Some(false) => {
             let hint = if uses_context {

@@ -112,20 +112,7 @@ pub fn init_logs(level: &str, format: LogFormat) -> Result<(), String> {
 ///
 /// # Errors
 /// Those of [`init_logs`], and unsupported values of these variables.
-pub fn init(level: &str, format: LogFormat, spans: &'static str) -> Result<Exports, String> {
-    init_instance("", level, format, spans)
-}
-
-/// As [`init`], for one of several nodes. The collector gets `instance` as the attribute `service.instance.id`.
-///
-/// # Errors
-/// See [`init`].
-pub fn init_instance(
-    instance: &str,
-    level: &str,
-    format: LogFormat,
-    spans: &'static str,
-) -> Result<Exports, String> {
+pub fn init(instance: &str, level: &str, format: LogFormat, spans: &'static str) -> Result<Exports, String> {
     let exports = Exports::start(instance, &fleetline_saved::variable)?;
     install(level, format, &exports, spans)?;
     if let Some(value) = fleetline_saved::variable("OTEL_SDK_DISABLED")

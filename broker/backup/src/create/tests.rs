@@ -66,14 +66,14 @@ impl Nodes for Growing {
 async fn the_second_round_belongs_to_its_backup_alone() {
     let store: Store = Arc::new(InMemory::new());
     let nodes = Growing(AtomicU32::new(0));
-    create(&nodes, &store, None, 5, drop).await.unwrap();
-    let backup = create(&nodes, &store, None, 6, drop).await.unwrap().backup;
+    create(&nodes, &store, None, 5, crate::CreateOptions::default(), drop).await.unwrap();
+    let backup = create(&nodes, &store, None, 6, crate::CreateOptions::default(), drop).await.unwrap().backup;
     let spans = |copy: &Copy| Vec::from_iter(copy.pieces.iter().map(|piece| (piece.first, piece.last)));
     let cut = backup.cut.as_ref().unwrap();
     assert_eq!(spans(&backup.groups[&1]), [(1, 1), (2, 3)]);
     assert_eq!((cut.time_ms, cut.groups.len()), (1003, 1));
     assert_eq!(spans(&cut.groups[&1]), [(4, 4)]);
-    let pruned = crate::prune(&store, 100, u64::MAX).await.unwrap();
+    let pruned = crate::prune(&store, 100, u64::MAX, crate::Check::default(), drop).await.unwrap();
     assert_eq!(pruned, crate::Pruned { backups: 1, pieces: 1 });
     crate::verify(&store, &backup).await.unwrap();
 }
@@ -102,7 +102,9 @@ impl Nodes for Failing {
 async fn a_failed_second_round_leaves_a_backup_without_a_cut() {
     let store: Store = Arc::new(InMemory::new());
     let lines = parking_lot::Mutex::new(String::new());
-    create(&Failing, &store, None, 5, |line| lines.lock().push_str(&line)).await.unwrap();
+    create(&Failing, &store, None, 5, crate::CreateOptions::default(), |line| lines.lock().push_str(&line))
+        .await
+        .unwrap();
     assert!(lines.lock().contains("warning: the second round failed"));
     let backups = crate::list(&store).await.unwrap();
     assert_eq!((backups[0].groups.len(), backups[0].second_round()), (2, None));
@@ -135,7 +137,7 @@ impl Nodes for Deleting {
 async fn a_stream_that_is_deleted_meanwhile_is_left_out() {
     let store: Store = Arc::new(InMemory::new());
     let nodes = Deleting(AtomicU32::new(0));
-    let made = create(&nodes, &store, None, 5, drop).await.unwrap();
+    let made = create(&nodes, &store, None, 5, crate::CreateOptions::default(), drop).await.unwrap();
     assert!(nodes.0.load(Ordering::Relaxed) > 0);
     assert!(made.backup.groups.keys().eq(&[0, 1]));
 }
@@ -168,7 +170,7 @@ impl Nodes for Slow {
 async fn a_long_transfer_continues_after_an_outage() {
     let store: Store = Arc::new(InMemory::new());
     let nodes = Slow { failures: 20.into(), refusal: Refusal::Silent("down".to_owned()), begun: 0.into() };
-    create(&nodes, &store, None, 5, drop).await.unwrap();
+    create(&nodes, &store, None, 5, crate::CreateOptions::default(), drop).await.unwrap();
     assert_eq!(nodes.begun.into_inner(), 2, "one transfer for each group");
 }
 
@@ -176,7 +178,8 @@ async fn a_long_transfer_continues_after_an_outage() {
 async fn a_transfer_that_the_node_ends_is_reported_as_such() {
     let store: Store = Arc::new(InMemory::new());
     let nodes = Slow { failures: u32::MAX.into(), refusal: Refusal::Missing, begun: 0.into() };
-    let error = create(&nodes, &store, None, 5, drop).await.unwrap_err().to_string();
+    let error =
+        create(&nodes, &store, None, 5, crate::CreateOptions::default(), drop).await.unwrap_err().to_string();
     assert!(error.contains("ended the transfer after 8 bytes"), "{error}");
 }
 
@@ -224,6 +227,8 @@ async fn an_export_stays_open_while_a_part_takes_hours() {
 #[tokio::test(start_paused = true)]
 async fn young_nodes_are_asked_again() {
     let store: Store = Arc::new(InMemory::new());
-    let made = create(&Young(AtomicU32::new(0)), &store, None, 5, drop).await.unwrap();
+    let made = create(&Young(AtomicU32::new(0)), &store, None, 5, crate::CreateOptions::default(), drop)
+        .await
+        .unwrap();
     assert_eq!((made.backup.groups.len(), made.new_bytes), (2, 8));
 }

@@ -156,7 +156,7 @@ mod tests {
         fs::write(&piece, "rows").unwrap();
         std::os::unix::fs::symlink(at("unmounted"), at("backups/00000000000005.json")).unwrap();
         let store = open_existing_backups(&ObjectPlace::Folder(root.path().to_owned())).await.unwrap();
-        prune(&store, 0, u64::MAX).await.unwrap();
+        prune(&store, 0, u64::MAX, crate::Check::default(), drop).await.unwrap();
         assert!(piece.exists());
     }
 
@@ -175,9 +175,9 @@ mod tests {
         let counts =
             || ["groups/1", "backups"].map(|name| fs::read_dir(root.path().join(name)).unwrap().count());
         let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-        prune(&store, now_ms, now_ms).await.unwrap();
+        prune(&store, now_ms, now_ms, crate::Check::default(), drop).await.unwrap();
         assert_eq!(counts(), [5, 5]);
-        prune(&store, now_ms, 2 * now_ms).await.unwrap();
+        prune(&store, now_ms, 2 * now_ms, crate::Check::default(), drop).await.unwrap();
         assert_eq!(counts(), [4, 4]);
         assert!(leftovers.iter().all(|name| !root.path().join(name).exists()));
     }

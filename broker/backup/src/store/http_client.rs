@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_outbound::{OutboundError, execute_while_progressing, tls_config};
-use fleetline_types::cause::Cause;
 use fleetline_values::parse_bool;
 use http_body_util::BodyExt;
 use object_store::client::{
@@ -150,7 +149,7 @@ impl HttpService for Client {
 
 /// A failed request may be repeated, unless the store's certificate was refused.
 fn failed(error: OutboundError) -> HttpError {
-    let is_permanent = Cause::CertificateRefused.is_in(&error.to_string());
+    let is_permanent = error.is_certificate_refused();
     HttpError::new(if is_permanent { HttpErrorKind::Unknown } else { HttpErrorKind::Request }, error)
 }
 

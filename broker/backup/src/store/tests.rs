@@ -33,8 +33,8 @@ use super::retrying::{RetryLimits, Retrying};
 use crate::verify_earlier_pieces::check_group;
 use crate::writer::{PART_BYTES_MIN, Writer};
 use crate::{
-    ArchiveError, Backup, Catalog, Check, Copy, CreateOptions, Nodes, Piece, Pruned, Refusal, Store,
-    create_with, prune, prune_with, verify,
+    ArchiveError, Backup, Catalog, Check, Copy, CreateOptions, Nodes, Piece, Pruned, Refusal, Store, create,
+    prune, verify,
 };
 
 const MODIFIED: &str = "Thu, 01 Jan 1970 00:00:01 GMT";
@@ -207,7 +207,7 @@ async fn prune_deletes_nothing_if_a_listing_cannot_be_continued() {
             Some(_) => s3_page(&[], ""),
         }
     });
-    let error = prune(&store, 100, 100).await.unwrap_err().to_string();
+    let error = prune(&store, 100, 100, crate::Check::default(), drop).await.unwrap_err().to_string();
     assert!(error.contains("truncates its listing"), "{error}");
 }
 
@@ -225,11 +225,11 @@ async fn prune_does_not_take_another_document_for_an_empty_listing() {
                 _ => s3_page(&[], ""),
             }
         });
-        let error = prune(&store, 0, 1 << 40).await.unwrap_err().to_string();
+        let error = prune(&store, 0, 1 << 40, crate::Check::default(), drop).await.unwrap_err().to_string();
         assert!(error.contains("not a listing"), "{error}");
     }
     let store = bucket(RetryLimits::BACKUP, |_| answer(200, "<?xml version=\"1.0\"?>\n<ListBucketResult/>"));
-    assert_eq!(prune(&store, 0, 1 << 40).await.unwrap(), Pruned::default());
+    assert_eq!(prune(&store, 0, 1 << 40, crate::Check::default(), drop).await.unwrap(), Pruned::default());
 }
 
 #[tokio::test]
@@ -240,7 +240,7 @@ async fn a_backup_fails_if_the_store_lists_a_new_piece_with_another_size() {
         None => accept(request),
     });
     let options = CreateOptions { check: Check::Metadata, ..CreateOptions::default() };
-    let error = create_with(&LargeHub, &store, None, 5, options, drop).await.unwrap_err().to_string();
+    let error = create(&LargeHub, &store, None, 5, options, drop).await.unwrap_err().to_string();
     assert!(error.contains("was changed or removed"), "{error}");
 }
 
@@ -416,7 +416,7 @@ async fn a_link_that_breaks_during_each_large_part_gets_small_parts() {
     });
     let options = CreateOptions { check: Check::Metadata, ..CreateOptions::default() };
     let lines = Mutex::new(Vec::<String>::new());
-    create_with(&LargeHub, &store, None, 5, options, |line| lines.lock().push(line)).await.unwrap();
+    create(&LargeHub, &store, None, 5, options, |line| lines.lock().push(line)).await.unwrap();
     assert_eq!(lines.lock().iter().filter(|line| line.contains("starts over")).count(), 2);
 }
 
@@ -463,7 +463,7 @@ async fn prune_continues_after_a_locked_file() {
     });
     let warnings = Mutex::new(Vec::new());
     let warn = |warning: String| warnings.lock().push(warning);
-    assert_eq!(prune_with(&store, 0, 1 << 40, Check::Metadata, warn).await.unwrap(), Pruned::default());
+    assert_eq!(prune(&store, 0, 1 << 40, Check::Metadata, warn).await.unwrap(), Pruned::default());
     assert_eq!(deletions.load(Ordering::Relaxed), 2);
     assert!(warnings.lock()[0].contains("running/00000000000001.json"));
 }

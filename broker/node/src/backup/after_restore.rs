@@ -115,21 +115,20 @@ impl Restored {
         settings::renew(state, newer, self.started_ms)
     }
 
-    /// Updates a partition whose rows were copied from the backup into `store`. `last_entry` is the last index of its log,
-    /// and `cluster_level` the restored feature level. Returns notes for the operator.
+    /// Updates a partition whose rows were copied from the backup into `store`. `last_entry` is the last index of its log.
+    /// Returns notes for the operator.
     pub fn partition(
         &self,
         store: &dyn StateStore,
         partition: PartitionId,
         newer: Option<NewerAccess>,
         last_entry: u64,
-        cluster_level: u32,
     ) -> Result<Vec<String>, NodeError> {
         let (newer, documents) = newer.map(|newer| (newer.identities, newer.documents)).unzip();
         let wishes = Wishes { keep_commands: self.keep_commands, newer, now_ms: self.now_ms(), last_entry };
         let mut renewal = PartitionRenewal::new(partition, wishes);
         // A backup has only committed records.
-        renewal.restore(store, &mut self.shifts.lock(), cluster_level, Offset(u64::MAX), self.started_ms)?;
+        renewal.restore(store, &mut self.shifts.lock(), Offset(u64::MAX), self.started_ms)?;
         let mut lines = Vec::new();
         if renewal.dropped() > 0 {
             let messages = if renewal.dropped() == 1 { "message was" } else { "messages were" };

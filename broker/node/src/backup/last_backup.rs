@@ -6,7 +6,7 @@
 //! `fleetline backup create` reports each backup that has succeeded. Every node derives the backup's age from that record,
 //! for its metrics and its health issues.
 //!
-//! Both are hub settings, written from the level of `Feature::HubOrigin` on.
+//! Both are hub settings.
 
 use std::time::Duration;
 
@@ -15,7 +15,6 @@ use fleetline_env::Clock;
 use fleetline_health::Finding;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
-use fleetline_types::Feature;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -56,10 +55,10 @@ pub(crate) fn last_backup(cluster: &dyn Cluster) -> Value {
     serde_json::from_slice(&cluster.setting(LAST_BACKUP).value).unwrap_or_default()
 }
 
-/// The command that gives a new hub its random origin.
-pub(crate) fn random_origin() -> ControlCommand {
-    let value = json!(format!("{:016x}", rand::random::<u64>())).to_string().into();
-    ControlCommand::PutHubSetting { name: ORIGIN.to_owned(), value, expected_version: 0 }
+/// The command that gives a new hub its random origin, unless it has one.
+pub(crate) fn to_draw_origin(state: &ControlState) -> Option<ControlCommand> {
+    let origin = || json!(format!("{:016x}", rand::random::<u64>())).to_string();
+    (!state.hub.contains_key(ORIGIN)).then(|| state.to_put(ORIGIN, origin()))
 }
 
 /// The hub's origin as a JSON string, which is empty if an earlier release has founded the hub.
@@ -75,17 +74,13 @@ pub(crate) fn origin(state: &ControlState) -> Result<Value, HubError> {
 /// Records a successful backup that started `took` ago.
 ///
 /// # Errors
-/// `Invalid` below the level of `Feature::HubOrigin`, and the errors of a proposal.
+/// The errors of a proposal.
 pub(crate) async fn record(
     control: &Control,
     clock: &dyn Clock,
     took: Duration,
     limit: Option<Duration>,
 ) -> Result<(), HubError> {
-    if !Feature::HubOrigin.is_enabled_at(control.view().settings.feature_level) {
-        let text = "backups are recorded once the upgrade is finished: `fleetline cluster upgrade finish`";
-        return Err(HubError::Invalid(text.to_owned()));
-    }
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     control
         .change_setting(LAST_BACKUP, |state, _| {

@@ -300,7 +300,7 @@ mod tests {
             let head = match time {
                 None => Bytes::new(),
                 Some(0) => command,
-                Some(ms) => entry_time::add(command, TimestampMs(*ms), 4),
+                Some(ms) => entry_time::add(&command, TimestampMs(*ms)),
             };
             let payload = Payload { head, body: Bytes::new() };
             applied += cut.select(vec![LogEntry { id: LogId::new(1, index), kind: 0, payload }]).len();

@@ -25,7 +25,7 @@ use fleetline_env::{Disk, OpenMode};
 use fleetline_log::Past;
 use fleetline_partition::Shifts;
 use fleetline_pki::{Authority, DataCerts, Role};
-use fleetline_snapshot::{Chunk, Part, Renew, SnapshotReader, Until};
+use fleetline_snapshot::{Chunk, Renew, SnapshotReader, Until};
 use fleetline_state::memory::MemState;
 use fleetline_state::{KeyKind, StateBatch, StateError, StateStore};
 use fleetline_topics_service::{RULES_SETTING, rules_at};
@@ -66,35 +66,8 @@ fn failed(error: impl std::fmt::Display) -> NodeError {
     NodeError::Stopped(error.to_string())
 }
 
-/// Restores a hub into the data directory of `config`, which must be empty. Returns notes for the operator.
-///
-/// # Errors
-/// If the directory isn't empty, or the backup can't be read or comes from a later release.
-pub async fn restore(
-    config: &NodeConfig,
-    store: &Store,
-    options: &RestoreOptions,
-) -> Result<Vec<String>, NodeError> {
-    restore_hub(config, store, options, None).await
-}
-
-/// [`restore`] from a location that may hold backups of several hubs. `hub` is a cluster id.
-///
-/// # Errors
-/// Those of [`restore`].
-pub async fn restore_hub(
-    config: &NodeConfig,
-    store: &Store,
-    options: &RestoreOptions,
-    hub: Option<&str>,
-) -> Result<Vec<String>, NodeError> {
-    let RestoreReport { notes, unreached_time } = restore_with_report(config, store, options, hub).await?;
-    Ok(notes.into_iter().chain(unreached_time).collect())
-}
-
 /// The messages of a restore for the operator.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct RestoreReport {
     /// What was restored and changed.
     pub notes: Vec<String>,
@@ -102,23 +75,8 @@ pub struct RestoreReport {
     pub unreached_time: Option<String>,
 }
 
-/// [`restore_hub`], with the warning about the requested time apart from the notes.
-///
-/// # Errors
-/// Those of [`restore`].
-pub async fn restore_with_report(
-    config: &NodeConfig,
-    store: &Store,
-    options: &RestoreOptions,
-    hub: Option<&str>,
-) -> Result<RestoreReport, NodeError> {
-    let request = RestoreRequest { hub: hub.map(str::to_owned), ..RestoreRequest::default() };
-    restore_as_requested(config, store, options, &request).await
-}
-
 /// The choices of a restore beyond its [`RestoreOptions`].
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct RestoreRequest {
     /// The hub's cluster id, for a location with backups of several hubs.
     pub hub: Option<String>,
@@ -130,11 +88,13 @@ pub struct RestoreRequest {
     pub progress: Option<fn(&str)>,
 }
 
-/// [`restore_with_report`] with all choices.
+/// Restores a hub into the data directory of `config`, which must be empty. A backup of an old hub keeps its feature level, and
+/// rises at the first start.
 ///
 /// # Errors
-/// Those of [`restore`]. Also if a part doesn't fit its disk, or the other parts are missing or don't match.
-pub async fn restore_as_requested(
+/// If the directory isn't empty, or the backup can't be read or comes from a later release. Also if a part doesn't fit its disk, or
+/// the other parts are missing or don't match.
+pub async fn restore(
     config: &NodeConfig,
     store: &Store,
     options: &RestoreOptions,
@@ -255,7 +215,7 @@ struct PreparedHub {
 fn open_pieces(files: &[PathBuf]) -> Result<Vec<SnapshotReader>, NodeError> {
     let open = |path: &PathBuf| {
         let file = RealDisk.open(path, OpenMode::Read).map_err(|error| NodeError::data(path, error))?;
-        SnapshotReader::verified(path, &file, Part::Whole).map_err(failed)
+        SnapshotReader::verified(path, &file).map_err(failed)
     };
     files.iter().map(open).collect()
 }
@@ -480,7 +440,6 @@ impl RestoreJob<'_> {
     ) -> Result<Vec<String>, NodeError> {
         let of_others = hub.created.iter().filter(|(partition, _)| !hub.sizes.contains_key(*partition));
         remove(&Vec::from_iter(of_others.map(|(_, file)| file.clone())))?;
-        let level = hub.state.settings.feature_level;
         let total: u128 = hub.sizes.values().map(|size| u128::from(size.stored)).sum();
         let (mut report, mut bytes) = (Vec::new(), 0);
         for (done, (&partition, size)) in (1..).zip(&hub.sizes) {
@@ -488,9 +447,9 @@ impl RestoreJob<'_> {
             let created = hub.created.remove(&partition);
             report.extend(if created.is_none() && self.backup.lacks(group) {
                 empty_partition::create(storage, partition, self.backup.partitions, node).await?;
-                self.restored.partition(storage.store.as_ref(), partition, None, 0, level)?
+                self.restored.partition(storage.store.as_ref(), partition, None, 0)?
             } else {
-                self.partition(storage, partition, &hub.catalog, created, level).await?
+                self.partition(storage, partition, &hub.catalog, created).await?
             });
             bytes += u128::from(size.stored);
             if self.part().is_some() {
@@ -674,7 +633,6 @@ impl RestoreJob<'_> {
         partition: PartitionId,
         streams: &StreamCatalog,
         created: Option<PathBuf>,
-        cluster_level: u32,
     ) -> Result<Vec<String>, NodeError> {
         let group = GroupId::of_partition(partition);
         let (mut files, next) = match created {
@@ -711,13 +669,7 @@ impl RestoreJob<'_> {
             self.source.warn(SKIPPED_OUTPUTS.to_owned());
             report.extend(self.older_partition_note(partition, streams));
         }
-        report.extend(self.restored.partition(
-            storage.store.as_ref(),
-            partition,
-            newer,
-            last_entry,
-            cluster_level,
-        )?);
+        report.extend(self.restored.partition(storage.store.as_ref(), partition, newer, last_entry)?);
         Ok(report)
     }
 

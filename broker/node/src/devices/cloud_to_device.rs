@@ -7,9 +7,7 @@
 use std::borrow::Cow;
 
 use fleetline_batch::BatchHeader;
-use fleetline_devices::{
-    BulkItem, DeviceCommand, DeviceLimits, EventRow, Op, Outcome, Request, SendCommand, endpoints,
-};
+use fleetline_devices::{BulkItem, DeviceCommand, EventRow, Op, Outcome, Request, SendCommand, endpoints};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_runs::RunCommit;
@@ -42,7 +40,7 @@ fn limit_lifetime(hub: &dyn DeviceHub, send: &mut SendCommand) {
     static LOG: LogLimit = LogLimit::new();
     let asked_ms = send.command.expires_ms;
     let settings = hub.settings();
-    let expires_ms = expiry_ms(asked_ms, hub.now_ms(), settings.get(&CLOUD_TO_DEVICE), hub.feature_level());
+    let expires_ms = expiry_ms(asked_ms, hub.now_ms(), settings.get(&CLOUD_TO_DEVICE));
     send.command.expires_ms = expires_ms;
     if expires_ms < asked_ms {
         metrics::counter!("fleetline_commands_shortened_total").increment(1);
@@ -58,10 +56,10 @@ fn limit_lifetime(hub: &dyn DeviceHub, send: &mut SendCommand) {
 }
 
 /// When a message expires whose sender has asked for `asked_ms`, where 0 asks for the default.
-fn expiry_ms(asked_ms: u64, now_ms: u64, setting: &CloudToDevice, level: u32) -> u64 {
+fn expiry_ms(asked_ms: u64, now_ms: u64, setting: &CloudToDevice) -> u64 {
     let after = |secs: u64| now_ms.saturating_add(secs.saturating_mul(1000));
     let wanted_ms = if asked_ms == 0 { after(setting.default_ttl_seconds) } else { asked_ms };
-    wanted_ms.min(after(setting.max_ttl_seconds.min(DeviceLimits::at(level).command_ttl_ms_max / 1000)))
+    wanted_ms.min(after(setting.max_ttl_seconds))
 }
 
 fn visit_sends(op: &mut Op, visit: &mut impl FnMut(&mut SendCommand)) {
@@ -107,8 +105,6 @@ pub(super) fn report_outcomes(batch: &[u8], events: &[EventRow]) {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_types::Feature;
-
     use super::*;
 
     const NOW: u64 = 1_700_000_000_000;
@@ -116,27 +112,20 @@ mod tests {
     const DAY: u64 = 24 * HOUR;
 
     #[test]
-    fn the_setting_and_the_level_limit_a_lifetime() {
-        let level = Feature::WaitingWork.level();
-        for (setting, level, asked, lifetime) in [
-            ("{}", level, None, HOUR),
-            ("{}", level, Some(7 * DAY), 7 * DAY),
-            ("{}", level, Some(u64::MAX - NOW), 30 * DAY),
-            ("{}", level - 1, None, HOUR),
-            ("{}", level - 1, Some(7 * DAY), 2 * DAY),
-            (r#"{"defaultTtlSeconds": 172800}"#, level, None, 2 * DAY),
-            (r#"{"maxTtlSeconds": 600}"#, level, None, HOUR / 6),
-            (r#"{"maxTtlSeconds": 31536000}"#, level, Some(400 * DAY), 365 * DAY),
+    fn the_setting_limits_a_lifetime() {
+        for (setting, asked, lifetime) in [
+            ("{}", None, HOUR),
+            ("{}", Some(7 * DAY), 7 * DAY),
+            ("{}", Some(u64::MAX - NOW), 30 * DAY),
+            (r#"{"defaultTtlSeconds": 172800}"#, None, 2 * DAY),
+            (r#"{"maxTtlSeconds": 600}"#, None, HOUR / 6),
+            (r#"{"maxTtlSeconds": 31536000}"#, Some(400 * DAY), 365 * DAY),
         ] {
             let parsed = serde_json::from_str(setting).unwrap();
             let asked_ms = asked.map_or(0, |asked| NOW + asked);
-            assert_eq!(
-                expiry_ms(asked_ms, NOW, &parsed, level),
-                NOW + lifetime,
-                "{setting} {level} {asked:?}"
-            );
+            assert_eq!(expiry_ms(asked_ms, NOW, &parsed), NOW + lifetime, "{setting} {asked:?}");
         }
         // Apply refuses a time that has passed.
-        assert_eq!(expiry_ms(1, NOW, &CloudToDevice::default(), level), 1);
+        assert_eq!(expiry_ms(1, NOW, &CloudToDevice::default()), 1);
     }
 }

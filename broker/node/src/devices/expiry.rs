@@ -12,7 +12,7 @@ use fleetline_devices::{ConnectionPlace, DeviceCommand, DeviceKey, ExpireCommand
 use fleetline_env::Clock;
 use fleetline_hub::stream::HubError;
 use fleetline_partition::Partition;
-use fleetline_types::{Feature, LogId, NodeId, Term};
+use fleetline_types::{LogId, NodeId, Term};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -138,11 +138,6 @@ impl NodeDevices {
         if lost.is_empty() {
             return Ok(());
         }
-        let level = members.settings.feature_level;
-        let fence = Feature::SessionFences.is_enabled_at(level);
-        if fence {
-            Box::pin(partition.follow_level(level)).await?;
-        }
         let mut ended = 0;
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
@@ -152,12 +147,7 @@ impl NodeDevices {
             let gone = move |place: &ConnectionPlace| {
                 nodes.contains(&NodeId(place.node)) && !driver.transport().is_up(NodeId(place.node))
             };
-            let outcome = self.end_sessions(partition, from, fence, gone).await;
-            if !fence && !matches!(outcome, Ok((0, _))) {
-                // Without fences there are no wake-ups, so a node that returns must check all its connections.
-                lost.iter().for_each(|node| self.late.request_recheck(*node));
-            }
-            let (count, rest) = outcome?;
+            let (count, rest) = self.end_sessions(partition, from, true, gone).await?;
             ended += count;
             next = rest;
             if next.is_some() {

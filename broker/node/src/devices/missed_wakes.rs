@@ -148,7 +148,7 @@ impl NodeDevices {
     }
 }
 
-/// When this node last heard each node. A leader of release 0.3.0 ends the sessions of a silent node without telling it.
+/// When this node last heard each node. A leader ends the sessions of a silent node, and its wake-ups may never arrive.
 #[derive(Default)]
 pub(super) struct Contacts(BTreeMap<NodeId, Instant>);
 

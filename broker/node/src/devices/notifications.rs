@@ -33,7 +33,7 @@ const EVENTS_BYTES_MAX: usize = 2 << 20;
 const DEFERRED_WAKES_MAX: usize = 4096;
 /// The pause between two attempts to send queued wake-ups.
 const DEFERRED_WAKES_PAUSE: Duration = Duration::from_millis(250);
-/// The reason of a wake-up that makes a gateway check all its connections. Release 0.2.0 ignores it.
+/// The reason of a wake-up that makes a gateway check all its connections.
 pub(super) const WAKES_DROPPED: u32 = 4;
 
 /// Wake-ups for nodes that are disconnected or didn't answer. A separate task sends them, so that a dead node delays no

@@ -13,14 +13,14 @@ use bytes::Bytes;
 use fleetline_devices::edge_gateways::{Revocation, revocable_by};
 use fleetline_devices::search::{self, Search};
 use fleetline_devices::{
-    Answers, Bulk, Condition, Connect, ConnectionPlace, DeviceAnswer, DeviceCommand, DeviceKey, ErrorReply,
-    Op, OpenSession, Proof, Request, Shown, Verified, Verify, missed_fences,
+    Answers, Bulk, Connect, ConnectionPlace, DeviceAnswer, DeviceCommand, DeviceKey, ErrorReply, Op,
+    OpenSession, Proof, Request, Shown, Verified, Verify, missed_fences,
 };
 use fleetline_env::Clock;
 use fleetline_hub::edge_gateways::complete_revocation;
 use fleetline_hub::stream::HubError;
 use fleetline_partition::Partition;
-use fleetline_types::{Feature, NodeId, PartitionId};
+use fleetline_types::{NodeId, PartitionId};
 
 use super::NodeDevices;
 use super::searches::Origin;
@@ -37,7 +37,6 @@ impl NodeDevices {
         mut request: Request,
     ) -> Result<DeviceAnswer, HubError> {
         let hosted = self.hosted(partition)?;
-        self.follow_level(&hosted, &request).await?;
         super::cloud_to_device::limit_lifetimes(self, &mut request);
         match request {
             Request::Change(command) => self.change_and_revoke(&hosted, command).await,
@@ -99,38 +98,6 @@ impl NodeDevices {
         let after = u32::try_from(ask.after).ok()?;
         let is_gapless = missed_fences(after, answer.fences.last()?.number) as usize == answer.fences.len();
         is_gapless.then_some(answer)
-    }
-
-    /// A partition reaches the cluster's feature level a moment after the cluster. A change that needs the level raises it now.
-    async fn follow_level(&self, hosted: &Partition, request: &Request) -> Result<(), HubError> {
-        let needed = match request {
-            // An identity that is created below the level gets ETags that its predecessor may have had.
-            Request::Change(command) if command.op.as_ref().is_some_and(may_create) => {
-                Feature::UniqueEtags.level()
-            }
-            // Below the level, apply shortens a message to two days.
-            Request::Change(DeviceCommand { op: Some(Op::SendCommand(_)), .. }) => {
-                Feature::WaitingWork.level()
-            }
-            Request::Change(command) => command.level(),
-            _ if is_of_edge_gateway(request) => Feature::EdgeGateways.level(),
-            Request::Commit(commit) => commit.changes.level(),
-            Request::GuardedAppend(_) => Feature::GuardedAppend.level(),
-            _ => 1,
-        };
-        if !Feature::Fleet.is_enabled_at(needed) {
-            return Ok(());
-        }
-        // A node admits an IoT Edge gateway only after the cluster has reached that level, which this node may not know yet.
-        let proven = if is_of_edge_gateway(request) { needed } else { 1 };
-        let level = self.control.view().settings.feature_level.max(proven);
-        // The change itself hasn't been proposed, so its outcome is never unknown.
-        Box::pin(hosted.follow_level(level)).await.map_err(|error| match error {
-            HubError::Unknown(reason) => {
-                HubError::Unavailable(format!("partition {} ({reason})", hosted.id().0))
-            }
-            other => other,
-        })
     }
 
     async fn read(&self, hosted: &Arc<Partition>, question: Request) -> Result<DeviceAnswer, HubError> {
@@ -265,14 +232,6 @@ async fn change(hosted: &Arc<Partition>, command: DeviceCommand) -> Result<Devic
         drop(tokio::time::timeout(FENCE_NOTIFY_TIMEOUT, effects.settled()).await);
     }
     Ok(DeviceAnswer::changed(reply))
-}
-
-/// Whether a change may create an identity.
-fn may_create(op: &Op) -> bool {
-    match op {
-        Op::PutDevice(put) => matches!(put.condition.kind, Condition::ABSENT | Condition::UPSERT),
-        _ => op.items().iter().filter_map(|item| item.op.as_ref()).any(may_create),
-    }
 }
 
 /// Whether a change may revoke access.

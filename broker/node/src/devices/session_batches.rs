@@ -4,7 +4,7 @@
 //! each request still searches for the leader by itself.
 //!
 //! The leader skips a request that would delay the others or make them fail, such as a login with a wrong key. Its caller then
-//! sends it alone (see `requests`). Below feature level 3 all requests are sent alone, because release 0.2.0 has no batches.
+//! sends it alone (see `requests`).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use fleetline_devices::{
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_raft_transport::Lane;
-use fleetline_types::{Feature, GroupId, NodeId, PartitionId};
+use fleetline_types::{GroupId, NodeId, PartitionId};
 use futures::FutureExt;
 use prost::Message;
 
@@ -105,7 +105,7 @@ impl NodeDevices {
             Request::Commands(_) | Request::Desired(_) => &self.batches.reads,
             _ => return Ok(None),
         };
-        if request.encoded_len() > REQUEST_BYTES_MAX || !self.supports(Feature::SessionBatches) {
+        if request.encoded_len() > REQUEST_BYTES_MAX {
             return Ok(None);
         }
         let batched = queues.ask((partition, node), DeviceRequest { request: Some(request.clone()) }).await?;

@@ -2,8 +2,7 @@
 //!
 //! A partition's leader asks gateways whether the connections of its sessions still exist. This finds disconnects that were
 //! never reported: the gateway had too many at once, or the client left while its session was being opened. The scan is slow
-//! on purpose, with one page of sessions every few seconds. A node of an earlier release doesn't answer, and nothing is
-//! concluded from that.
+//! on purpose, with one page of sessions every few seconds. Nothing is concluded if a node doesn't answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use fleetline_devices::edge_gateways::{EDGE_HUB, Revocation};
 use fleetline_devices::{
-    Ask, Bulk, BulkItem, CommandRow, Commit, Condition, Connect, DeviceCommand, DeviceKey, DeviceSpec,
-    GatewayProof, Op, OpenSession, Proof, PutDevice, SendCommand, Shown, Verify,
+    Ask, Bulk, BulkItem, CommandRow, Commit, Connect, DeviceCommand, DeviceKey, Op, OpenSession, SendCommand,
 };
 use fleetline_env::real::RealClock;
 use fleetline_hub::devices::hub::MethodCall;
@@ -14,7 +12,7 @@ use fleetline_hub::session::{self, OpenError};
 use fleetline_raft_driver::PeerService;
 use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
 use fleetline_runs::Turn;
-use fleetline_types::{Feature, TimestampMs};
+use fleetline_types::{FEATURE_LEVEL, TimestampMs};
 use tokio::time::{sleep, timeout};
 
 use super::test_hub::{login, put_device};
@@ -42,8 +40,8 @@ async fn devices_on(hosting: &Arc<LocalReplicas>) -> Arc<NodeDevices> {
     })
 }
 
-/// Makes node 1 a hub at this feature level, and creates a device.
-async fn start_leader(hosting: &Arc<LocalReplicas>, level: u32) -> (Arc<NodeDevices>, DeviceKey) {
+/// Makes node 1 a hub, and creates a device.
+async fn start_leader(hosting: &Arc<LocalReplicas>) -> (Arc<NodeDevices>, DeviceKey) {
     let devices = devices_on(hosting).await;
     let group = devices.driver.group(GroupId::CONTROL).unwrap();
     group.initialize(&BTreeSet::from([NodeId(1)])).await.unwrap();
@@ -55,9 +53,8 @@ async fn start_leader(hosting: &Arc<LocalReplicas>, level: u32) -> (Arc<NodeDevi
         authority_key_pem: String::new(),
     };
     devices.control.propose(&bootstrap).await.unwrap();
-    devices.control.propose(&ControlCommand::RaiseFeatureLevel { to: level }).await.unwrap();
+    devices.control.propose(&ControlCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }).await.unwrap();
     let hosted = hosting.partition(PARTITION).unwrap();
-    hosted.follow_level(level).await.unwrap();
     let key = DeviceKey::device("d");
     let created = hosted.change_devices(DeviceCommand::new(put_device(&key))).await.unwrap();
     assert_eq!(created.error, None);
@@ -73,15 +70,12 @@ async fn log_in(devices: &NodeDevices, key: &DeviceKey) -> Result<(), OpenError>
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_a_majority_tells_a_login_to_try_again() {
-    // Logins are batched from the level of `Feature::SessionBatches` on.
-    for level in [Feature::SessionBatches.level() - 1, Feature::SessionBatches.level()] {
-        let network = MemNetwork::new(MemOptions::default());
-        let (nodes, _groups) = three_voters(&network).await;
-        let (leader, key) = start_leader(&nodes[0], level).await;
-        assert_eq!(log_in(&leader, &key).await, Ok(()));
-        network.isolate(NodeId(1));
-        assert_eq!(log_in(&leader, &key).await, Err(OpenError::Unavailable), "level {level}");
-    }
+    let network = MemNetwork::new(MemOptions::default());
+    let (nodes, _groups) = three_voters(&network).await;
+    let (leader, key) = start_leader(&nodes[0]).await;
+    assert_eq!(log_in(&leader, &key).await, Ok(()));
+    network.isolate(NodeId(1));
+    assert_eq!(log_in(&leader, &key).await, Err(OpenError::Unavailable));
 }
 
 /// Apply alone would let these messages live for a year.
@@ -89,7 +83,7 @@ async fn a_leader_without_a_majority_tells_a_login_to_try_again() {
 async fn the_leader_shortens_the_messages_of_all_senders() {
     let network = MemNetwork::new(MemOptions::default());
     let (nodes, _groups) = three_voters(&network).await;
-    let (leader, key) = start_leader(&nodes[0], Feature::WaitingWork.level()).await;
+    let (leader, key) = start_leader(&nodes[0]).await;
     let command = CommandRow { expires_ms: u64::MAX, ..CommandRow::default() };
     let send = Op::SendCommand(SendCommand { key, command });
     let days_of = |row: &CommandRow| (row.expires_ms - leader.now_ms()).div_ceil(86_400_000);
@@ -111,34 +105,11 @@ async fn the_leader_shortens_the_messages_of_all_senders() {
     }
 }
 
-/// Otherwise a gateway could open sessions in other partitions while its own partition records no revocation.
-#[tokio::test(start_paused = true)]
-async fn the_check_of_an_edge_gateway_raises_its_partition_although_the_leader_lags() {
-    let network = MemNetwork::new(MemOptions::default());
-    let (nodes, _groups) = three_voters(&network).await;
-    let (leader, key) = start_leader(&nodes[0], Feature::EdgeGateways.level() - 1).await;
-    let hosted = leader.hosted(PARTITION).unwrap();
-    let put = async |disabled: bool| {
-        let spec = DeviceSpec { edge: true, disabled, ..DeviceSpec::default() };
-        let put = PutDevice { key: key.clone(), spec, condition: Condition::any(), ..PutDevice::default() };
-        assert_eq!(hosted.change_devices(DeviceCommand::new(Op::PutDevice(put))).await.unwrap().error, None);
-    };
-    let gateway = GatewayProof { device: key.device.clone(), token: "t".to_owned(), scope: String::new() };
-    for (shown, is_recorded) in [(Shown::Token("t".to_owned()), false), (Shown::Gateway(gateway), true)] {
-        put(false).await;
-        let verify =
-            Verify { key: DeviceKey::module(&key.device, EDGE_HUB), proof: Proof { shown: Some(shown) } };
-        leader.ask(PARTITION, Request::Verify(verify)).await.unwrap();
-        put(true).await;
-        assert_eq!(hosted.devices().document(&Revocation::name(&key.device)).unwrap().is_some(), is_recorded);
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_follower_reads_newer_fences_from_its_own_replica() {
     let network = MemNetwork::new(MemOptions::default());
     let (nodes, _groups) = three_voters(&network).await;
-    let (leader, key) = start_leader(&nodes[0], Feature::SessionBatches.level()).await;
+    let (leader, key) = start_leader(&nodes[0]).await;
     let follower = devices_on(&nodes[1]).await;
     log_in(&leader, &key).await.unwrap();
     // Each further login fences the previous session.
@@ -162,7 +133,7 @@ async fn a_follower_reads_newer_fences_from_its_own_replica() {
 async fn the_leader_counts_each_takeover_once() {
     let network = MemNetwork::new(MemOptions::default());
     let (nodes, _groups) = three_voters(&network).await;
-    let (leader, key) = start_leader(&nodes[0], Feature::DeviceActivity.level()).await;
+    let (leader, key) = start_leader(&nodes[0]).await;
     for _ in 0..3 {
         log_in(&leader, &key).await.unwrap();
     }
@@ -181,7 +152,7 @@ async fn the_leader_counts_each_takeover_once() {
 async fn a_device_that_leaves_an_unreachable_or_restarted_node_is_no_takeover() {
     let network = MemNetwork::new(MemOptions::default());
     let (nodes, _groups) = three_voters(&network).await;
-    let (leader, key) = start_leader(&nodes[0], Feature::DeviceActivity.level()).await;
+    let (leader, key) = start_leader(&nodes[0]).await;
     // The fourth member isn't running.
     for id in 1..=4 {
         let add = ControlCommand::AddNode {
@@ -189,7 +160,7 @@ async fn a_device_that_leaves_an_unreachable_or_restarted_node_is_no_takeover() 
             client_address: format!("c{id}"),
             peer_address: format!("n{id}"),
             zone: String::new(),
-            feature_level: Feature::DeviceActivity.level(),
+            feature_level: FEATURE_LEVEL,
         };
         leader.control.propose_and_refresh(&add).await.unwrap();
     }

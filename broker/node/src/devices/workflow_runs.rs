@@ -1,7 +1,6 @@
 //! Commits workflow runs where this node leads, and routes questions about runs to the partition's leader.
 
 use bytes::Bytes;
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_raft_transport::Lane;
 use fleetline_runs::{Committed, RunAnswer, RunCommit, RunRequest};
@@ -18,10 +17,6 @@ impl NodeDevices {
         commit: &RunCommit,
     ) -> Result<Committed, HubError> {
         let hosted = self.hosted(partition)?;
-        if commit.claim_term.is_some() || !commit.links.is_empty() {
-            // A partition reaches the cluster's feature level a moment after the cluster.
-            Box::pin(hosted.follow_level(self.feature_level())).await?;
-        }
         hosted.commit_runs(&super::cloud_to_device::with_limited_lifetimes(self, commit)).await
     }
 

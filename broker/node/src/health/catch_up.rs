@@ -12,7 +12,6 @@
 //! 2. A dead peer, a cut link or a partition without a leader delays readiness for a limited time only.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,7 +66,6 @@ pub(crate) struct CatchUp {
     control: Control,
     hosting: Arc<LocalReplicas>,
     has_met: HasMet,
-    peer_listen: SocketAddr,
     links: Links,
     /// When a link was first found missing.
     unlinked_since: Option<Instant>,
@@ -120,7 +118,6 @@ impl CatchUp {
             control,
             hosting,
             has_met,
-            peer_listen: config.peer_listen,
             links: Links::default(),
             unlinked_since: None,
             begun: Instant::now(),
@@ -148,14 +145,14 @@ impl CatchUp {
         if !self.has_control_state {
             // The leader may need the greeting to find this node. The result isn't used yet, because the member list may be
             // stale.
-            let greeted = greet_all(&self.driver, &self.control.view(), self.peer_listen).await.check(true);
+            let greeted = greet_all(&self.driver, &self.control.view()).await.check(true);
             let applied = self.apply_all(GroupId::CONTROL).await;
             applied.map_err(|lack| greeted.err().unwrap_or_else(|| in_control_group(lack)))?;
             self.has_control_state = true;
         }
         let this = self.driver.node();
         let state = self.control.view();
-        self.links = greet_all(&self.driver, &state, self.peer_listen).await;
+        self.links = greet_all(&self.driver, &state).await;
         if self.links.check(true).is_err() {
             self.links.check(self.unlinked_since.get_or_insert_with(Instant::now).elapsed() < LINK_WAIT)?;
         }
@@ -173,7 +170,8 @@ impl CatchUp {
             return Err(format!("this node has not replaced node {} yet, which lost its disk here", old.0));
         }
         self.check_partitions(&state).await?;
-        let voters = control_voters(&state, &self.voters(GroupId::CONTROL), &BTreeSet::new());
+        let voters =
+            control_voters(&state, &self.voters(GroupId::CONTROL), &BTreeSet::new(), &BTreeSet::new());
         self.check_vote(GroupId::CONTROL, &voters).map_err(in_control_group)
     }
 

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use fleetline_cluster::level_rise;
 use fleetline_health::{Bound, Cluster, Finding, Node, State, Watch};
 use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::memory_pool::MemoryPool;
@@ -69,6 +70,8 @@ pub(crate) struct Health {
     pub(crate) services: OnceLock<ServiceIssues>,
     /// Set together with `services`.
     pub(crate) service_metrics: OnceLock<ServiceMetrics>,
+    /// The issues of the hub file that this node has applied.
+    pub(crate) hub_file: Mutex<Vec<Finding>>,
     pub(crate) sizes: Sizes,
     pub(crate) pool: MemoryPool,
     pub(crate) reserve_bytes: u64,
@@ -204,12 +207,15 @@ impl Health {
             lost_data::findings(&self.driver, &self.control.view(), &self.hosting, &self.recovery_advice);
         lost_data::log_new(&found, &mut self.past.lock().lost_data);
         let voters = crate::health::quorum::voters(&self.driver, &self.control.view(), metadata);
-        found.extend(fleetline_health::cluster_with_voters(&seen, &voters));
+        found.extend(fleetline_health::cluster(&seen, &voters));
         found.extend(crate::health::redundancy::findings(&self.control.view(), metadata, &partitions));
         found.extend(self.lease.finding());
         found.extend(self.spare_keeper.finding(self.driver.node()));
         found.extend(resume_outbound::outbound_finding(&self.control));
         found.extend(self.services.get().into_iter().flat_map(|issues| issues()).map(of_service));
+        found.extend(self.hub_file.lock().iter().cloned().map(of_service));
+        found
+            .extend(level_rise::unmigrated(&self.control.view()).map(fleetline_health::setting_not_migrated));
 
         self.record_gauges();
         let gauges = (self.gauges)();

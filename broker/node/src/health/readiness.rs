@@ -3,7 +3,7 @@
 //! Ready has two meanings. Load balancers may send clients here, and a rolling restart may stop the next node.
 //!
 //! ```text
-//!  start ──► catching up (`catch_up`) ──► ready ──► no group has a reachable leader ──► catching up
+//!  start ──► first phase, if needed ──► catching up (`catch_up`) ──► ready ──► no group has a reachable leader ──► catching up
 //! ```
 //!
 //! A node is also not ready while its disk is stalled or full and other nodes can take over (`leadership`), and while
@@ -18,7 +18,9 @@ use std::time::Duration;
 
 use fleetline_health::{Finding, State};
 use fleetline_hub::devices::connections::Connections;
+use fleetline_hub::stream::HubError;
 use fleetline_raft_driver::Driver;
+use fleetline_types::LEVEL_MIN;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -41,6 +43,9 @@ const FAILED_CHECKS_MAX: u32 = 5;
 /// A node that takes longer than this to catch up logs what it waits for, at most this often.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// What a node waits for until its first attempt to catch up has ended.
+const CONTACTING: &str = "the node is contacting its peers";
+
 /// The readiness of this node.
 pub(crate) struct Readiness {
     /// The number of starts of this data directory.
@@ -51,6 +56,8 @@ pub(crate) struct Readiness {
     pub(crate) conditions: Arc<NodeConditions>,
     pub(crate) two_hubs: Arc<TwoHubs>,
     pub(crate) advertised: Arc<AdvertisedAddress>,
+    /// The node hasn't applied the rise to [`LEVEL_MIN`] yet (`wiring/first_phase.rs`).
+    is_in_first_phase: AtomicBool,
     /// The cluster knows this node's addresses, and the files for local clients are written.
     registered: AtomicBool,
     /// The condition that the node waits for; `None` when it has caught up.
@@ -68,8 +75,9 @@ impl Readiness {
         conditions: Arc<NodeConditions>,
         two_hubs: Arc<TwoHubs>,
     ) -> Readiness {
-        let waiting_for = Mutex::new(Some("the node is contacting its peers".to_owned()));
+        let waiting_for = Mutex::new(Some(CONTACTING.to_owned()));
         Readiness {
+            is_in_first_phase: AtomicBool::new(control.view().settings.feature_level < LEVEL_MIN),
             starts,
             control,
             connections,
@@ -81,6 +89,35 @@ impl Readiness {
             waiting_for,
             held: Mutex::new(None),
         }
+    }
+
+    pub(crate) fn is_in_first_phase(&self) -> bool {
+        self.is_in_first_phase.load(Ordering::Relaxed)
+    }
+
+    /// The node catches up again afterward, because its progress so far ignores what the rise has changed.
+    pub(crate) fn end_first_phase(&self) {
+        *self.waiting_for.lock() = Some(CONTACTING.to_owned());
+        self.is_in_first_phase.store(false, Ordering::Relaxed);
+    }
+
+    /// The health issue of a node whose hub is below the lowest supported level. A node without control state can't tell.
+    pub(crate) fn level_issue(&self) -> Option<Finding> {
+        let state = self.control.view();
+        let level = state.settings.feature_level;
+        let is_low = self.is_in_first_phase() && level < LEVEL_MIN && !state.nodes.is_empty();
+        is_low.then(|| fleetline_health::level_too_low(self.conditions.node(), level))
+    }
+
+    /// Refuses a request during the first phase.
+    pub(crate) fn check_serves(&self) -> Result<(), HubError> {
+        if !self.is_in_first_phase() {
+            return Ok(());
+        }
+        let reason = self
+            .level_issue()
+            .map_or_else(|| "the control state has not arrived yet".to_owned(), |issue| issue.what);
+        Err(HubError::Unavailable(format!("node {} ({reason})", self.conditions.node().0)))
     }
 
     pub(crate) fn set_registered(&self) {
@@ -122,6 +159,9 @@ impl Readiness {
         if self.membership.was_removed() {
             return Err("the cluster has removed this node".to_owned());
         }
+        if let Some(issue) = self.level_issue() {
+            return Err(format!("{}: {}", issue.what, issue.todo));
+        }
         let waiting_for = self.waiting_for.lock().clone();
         if waiting_for.is_some() && self.control.leader().is_none() {
             return Err("the control group has no leader that this node knows".to_owned());
@@ -137,6 +177,9 @@ impl Readiness {
 
     /// The health issue of a node that isn't ready. A stalled or full disk and another hub have their own issues.
     pub(crate) fn finding(&self) -> Option<Finding> {
+        if let Some(issue) = self.level_issue() {
+            return Some(issue);
+        }
         let waits_for_file = || self.held.lock().clone().filter(|_| !self.two_hubs.gate.is_closed());
         let reason = self.check_caught_up().err().or_else(waits_for_file)?;
         let what = format!("it is not ready, so load balancers send it no clients: {reason}");

@@ -6,11 +6,14 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use fleetline_access::audit::Audit;
+use fleetline_access::route::Query;
 use fleetline_cluster::ControlCommand;
 use fleetline_cluster::removal_check::Departure;
 use fleetline_env::Clock;
+use fleetline_http_frontend::search_audit_log;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{ClusterChange, Hub, HubError};
+use fleetline_native::limits::HEAD_BYTES_MAX;
 use fleetline_native::model::{CertifyReply, CertifyRequest, Report};
 use fleetline_types::GroupId;
 use serde_json::Value;
@@ -18,6 +21,7 @@ use serde_json::Value;
 use crate::backup::{last_backup, resume_outbound};
 use crate::control_group::Control;
 use crate::error::internal;
+use crate::feature_level;
 use crate::health::issues::Health;
 use crate::health::readiness::Readiness;
 use crate::membership::decommission::Decommissioner;
@@ -54,7 +58,13 @@ impl Admin {
     /// Proposes an operator's change.
     pub(super) async fn change(&self, change: ClusterChange) -> Result<(), HubError> {
         match change {
-            ClusterChange::Drain(node) => self.decommissioner.depart(Departure::Drain(node)).await,
+            ClusterChange::Drain { node, fewer_replicas } => {
+                self.decommissioner.drain(node, fewer_replicas).await
+            }
+            ClusterChange::Maintenance { node, is_on } => {
+                leader_commands::set_maintenance(&self.control, node, is_on).await
+            }
+            ClusterChange::UnpinLeaders => leader_commands::unpin(&self.control).await,
             ClusterChange::Undrain(node) => {
                 self.apply(ControlCommand::SetDraining { node, draining: false }).await
             }
@@ -76,7 +86,7 @@ impl Admin {
             }
             ClusterChange::FinishUpgrade => {
                 let to = self.control.view().level_known_by_all();
-                self.apply(ControlCommand::RaiseFeatureLevel { to }).await
+                feature_level::raise(&self.control, to).await
             }
             ClusterChange::Resume => {
                 resume_outbound::resume_outbound(&self.control).await?;
@@ -120,6 +130,13 @@ impl Admin {
         client_certificates::issue(&self.control, self.clock.wall(), request).await
     }
 
+    /// A page of the search that a query string of `GET /hub/audit` describes.
+    pub(super) async fn search_audit_log(&self, query: &str) -> Result<String, HubError> {
+        // The page must fit into the head of a frame.
+        let page = search_audit_log(&*self.services()?, &Query::parse(query), HEAD_BYTES_MAX * 3 / 4).await?;
+        Ok(page.to_string())
+    }
+
     /// The requested report, as JSON.
     pub(super) async fn report(&self, report: Report, hub: &impl Hub) -> Result<String, HubError> {
         let state = self.control.view();
@@ -140,7 +157,7 @@ impl Admin {
                 let voters = control.into_iter().flat_map(|group| group.status().voters);
                 report["controlVoters"] = voters.map(|node| node.0).collect();
                 report["timeMs"] = self.clock.wall().0.into();
-                // Released clients take every entry of `Report::Findings` for a failure, and `Report` can't gain a variant.
+                // Clients take every entry of `Report::Findings` for a failure.
                 report["notices"] = serde_json::to_value(self.health.notices()).map_err(internal)?;
                 report
             }
@@ -148,9 +165,6 @@ impl Admin {
             Report::Replicas { round } => self.compare.report(round),
             Report::Findings => {
                 serde_json::to_value(self.health.failures(&hub.metadata())).map_err(internal)?
-            }
-            Report::Audit { since, lines_max } => {
-                super::audit_report::report(&*self.services()?, since.0, lines_max).await?
             }
         };
         Ok(value.to_string())

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fleetline_hub::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId, Tier};
+use fleetline_hub::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::{
@@ -25,7 +25,7 @@ use fleetline_hub::stream::{
 use fleetline_native::{error_map, proto};
 use fleetline_raft_transport::Lane;
 use fleetline_types::streams::StreamCatalog;
-use fleetline_types::{Feature, Gaps, GroupId, NodeId, Offset, PartitionId, TimestampMs};
+use fleetline_types::{Gaps, GroupId, NodeId, Offset, PartitionId, TimestampMs};
 use parking_lot::RwLock;
 use prost::Message;
 use tokio::sync::watch;
@@ -246,12 +246,6 @@ impl ForwardingHub {
 
     /// The gaps of a partition, unless its leader must be asked.
     fn known_gaps(&self, partition: PartitionId) -> Option<Gaps> {
-        // A leader of an earlier release doesn't know the request.
-        let may_have_gaps =
-            Feature::StableOffsets.is_enabled_at(self.hub.control.view().settings.feature_level);
-        if !may_have_gaps {
-            return Some(Gaps::default());
-        }
         // A replica that waits for its first snapshot has no gaps yet.
         Some(self.hub.hosting.partition(partition)?.gaps()).filter(|gaps| !gaps.is_empty())
     }
@@ -504,20 +498,6 @@ impl Cluster for ForwardingHub {
 
     async fn persist_settings(&self) -> Result<(), HubError> {
         self.hub.driver.flush_state().await.map_err(internal)
-    }
-
-    fn serve_tier(&self, tier: Tier, service: Arc<dyn ServiceCallHandler>) {
-        self.serve_service(ServiceId(tier as u32), service);
-    }
-
-    async fn call_tier(
-        &self,
-        node: NodeId,
-        tier: Tier,
-        body: Bytes,
-        limit: Duration,
-    ) -> Result<Bytes, HubError> {
-        self.call_service(node, ServiceId(tier as u32), body, limit).await
     }
 
     fn serve_service(&self, id: ServiceId, handler: Arc<dyn ServiceCallHandler>) {

@@ -27,7 +27,7 @@ const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// `NotLeader` from a follower that can't catch up soon; `Unavailable` without a leader or a majority.
 pub(crate) async fn catch_up(driver: &Arc<Driver>, partition: &Partition) -> Result<(), HubError> {
-    let (leader, not_leader) = match partition.barrier().await {
+    let (leader, not_leader) = match partition.read_barrier().await {
         Err(error @ HubError::NotLeader { leader: Some(leader), .. }) => (leader, error),
         done => return done,
     };

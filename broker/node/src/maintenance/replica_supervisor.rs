@@ -30,7 +30,6 @@ impl Supervisor {
     /// The state is flushed at each `flush_interval`, and whenever the log has grown by `flush_bytes`.
     pub(crate) fn start(self, flush_interval: Duration, flush_bytes: Option<u64>, tasks: &mut JoinSet<()>) {
         tasks.spawn(self.clone().follow_placement());
-        tasks.spawn(self.clone().expire_consumers());
         tasks.spawn(self.clone().flush_state(flush_interval, flush_bytes));
         tasks.spawn(self.watch_groups());
     }
@@ -101,16 +100,6 @@ impl Supervisor {
         }
     }
 
-    async fn expire_consumers(self) {
-        let mut ticks = ticks(Duration::from_secs(1));
-        loop {
-            ticks.tick().await;
-            for partition in self.hosting.all() {
-                partition.expire_members().await;
-            }
-        }
-    }
-
     /// Returns when the log has grown by `bytes`, and never for `None`.
     async fn log_growth(&self, bytes: Option<u64>) {
         let Some(mut left) = bytes else { return std::future::pending().await };
@@ -134,6 +123,17 @@ impl Supervisor {
                 self.fail(format!("state can't be flushed: {error}"));
                 return;
             }
+        }
+    }
+}
+
+/// Removes the silent members of consumer groups until the node stops.
+pub(crate) async fn expire_consumers(hosting: Arc<LocalReplicas>) {
+    let mut ticks = ticks(Duration::from_secs(1));
+    loop {
+        ticks.tick().await;
+        for partition in hosting.all() {
+            partition.expire_members().await;
         }
     }
 }

@@ -345,7 +345,7 @@ mod tests {
     use fleetline_raft_driver::PeerService;
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
     use fleetline_types::streams::StreamRetention;
-    use fleetline_types::{FEATURE_LEVEL, NodeId, ProducerId, TimestampMs};
+    use fleetline_types::{FEATURE_LEVEL, LEVEL_MIN, NodeId, ProducerId, TimestampMs};
     use tokio::time::sleep;
 
     use super::*;
@@ -499,7 +499,8 @@ mod tests {
             for id in [1, 2] {
                 leader.propose(&add(id, FEATURE_LEVEL)).await.unwrap();
             }
-            control.watch().wait_for(|state| state.level_known_by_all() == FEATURE_LEVEL).await.unwrap();
+            leader.propose(&ControlCommand::RaiseFeatureLevel { to: LEVEL_MIN }).await.unwrap();
+            control.watch().wait_for(|state| state.settings.feature_level == LEVEL_MIN).await.unwrap();
             // A node that only misses entries still has its view.
             let _view = control.publisher().unwrap();
             driver_of(&hosting).stop_group(GroupId::CONTROL).await;

@@ -67,7 +67,7 @@ impl Decommissioner {
         silent: Option<NodeId>,
     ) -> Result<(), HubError> {
         let command = match departure {
-            Departure::Drain(node) => ControlCommand::SetDraining { node, draining: true },
+            Departure::Drain(node) => ControlCommand::Drain { node, fewer_replicas: false },
             Departure::Remove { node, force } => ControlCommand::RemoveNode { node, force },
             Departure::Replace { old, new } => ControlCommand::ReplaceNode { old, new },
         };
@@ -127,7 +127,6 @@ impl Decommissioner {
         removal_check::check(&state, &seen, departure).map_err(HubError::Invalid)?;
         fresh.map_err(not_fresh)?;
         if let Departure::Remove { node: removed, .. } = departure {
-            removal_check::check_earlier_releases(&state, removed).map_err(HubError::Invalid)?;
             for node in removal_check::drains_to_cancel(&state, removed) {
                 self.control.propose(&ControlCommand::SetDraining { node, draining: false }).await?;
                 tracing::warn!(%node, %removed, "a drain is cancelled, because too few nodes would be left for its replicas");

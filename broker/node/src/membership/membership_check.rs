@@ -6,13 +6,12 @@
 //! A removed node may come back while groups still need its vote. It keeps running, but isn't ready, until every group
 //! confirms that it is no member or a majority of the group's voters rejects it. Then it records its removal and stops.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_cluster::ControlState;
 use fleetline_env::Clock;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_transport::Lane;
@@ -61,8 +60,7 @@ impl MembershipCheck {
 
     /// Answers a node that asks whether it is still a member.
     pub(crate) async fn on_call(&self, from: NodeId) -> Result<Bytes, String> {
-        let known = self.knows(from).await?;
-        Ok(answer(known, &self.control.view()))
+        self.knows(from).await.map(answer)
     }
 
     /// Checks periodically, and stops the node once it has been removed.
@@ -178,13 +176,9 @@ async fn note_instance(memory: Arc<HistoryFiles>, instance: String) {
     }
 }
 
-/// The reply to a membership check. A removed node of release 0.4.0 or earlier needs the members' addresses, because nodes that
-/// joined while it was away may lead groups that it must ask.
-fn answer(known: bool, state: &ControlState) -> Bytes {
-    let members = state.nodes.iter().filter(|_| !known);
-    let addresses: BTreeMap<u64, &str> =
-        members.map(|(node, member)| (node.0, member.peer_address.as_str())).collect();
-    serde_json::json!([known, addresses]).to_string().into()
+/// The reply to a membership check. Its second element is unused, but nodes of release 0.5.0 expect it.
+fn answer(known: bool) -> Bytes {
+    serde_json::json!([known, {}]).to_string().into()
 }
 
 fn read_answer(answer: &[u8]) -> Result<bool, String> {

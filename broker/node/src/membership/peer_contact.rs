@@ -11,20 +11,15 @@
 //!
 //! Invariant: a node that is linked with most running nodes doesn't wait for a peer that nobody is linked with. So a dead or
 //! unreachable peer holds nobody up.
-//!
-//! The addresses in greetings and replies are for releases 0.3.0 and 0.4.0, whose handshakes carry none.
-//! Release 0.2.0 refuses the greeting, but connects to every member by itself within ten seconds. Release 0.1.0 connects
-//! only when it needs to, so only this node's connection to it is checked.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_cluster::ControlState;
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_transport::Lane;
-use fleetline_types::{Feature, GroupId, NodeId};
+use fleetline_types::{GroupId, NodeId};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
@@ -36,24 +31,20 @@ const CONNECT_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a reply may take.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-struct Greeting {
-    /// Where the sender listens. `None` if it listens on all interfaces: the source of its connection tells then.
-    listen: Option<SocketAddr>,
-}
+/// The body of a greeting. Nodes of release 0.5.0 expect a JSON object.
+const GREETING: Bytes = Bytes::from_static(b"{}");
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Reply {
-    /// The peers that the replying node is linked with, and where it last reached them. Earlier releases list all that they hear.
-    up: BTreeMap<u64, Option<SocketAddr>>,
+    /// The peers that the replying node is linked with. The values are unused: nodes of release 0.5.0 send addresses there.
+    up: BTreeMap<u64, Option<String>>,
 }
 
 /// The result of greeting one peer.
 enum Outcome {
     Replied(Reply),
-    /// The peer answers other requests. It has an older release, or is still starting.
+    /// The peer answers other requests, but is still starting.
     Refused,
     Unreachable,
 }
@@ -93,27 +84,22 @@ impl Links {
 /// Answers the greeting of `from`.
 ///
 /// # Errors
-/// When the greeting can't be read.
-pub(crate) async fn answer(driver: &Driver, from: NodeId, body: &[u8]) -> Result<Bytes, String> {
-    let greeting: Greeting = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+/// When the reply can't be encoded.
+pub(crate) async fn answer(driver: &Driver, from: NodeId) -> Result<Bytes, String> {
     let transport = driver.transport();
-    if let Some(address) = greeting.listen {
-        transport.suggest_address(from, address);
-    }
     // The sender sees for itself whether the connection arrives.
     driver.probe(from, CONNECT_BACK_TIMEOUT).await;
-    let reached = transport.reached_addresses().borrow().clone();
     let is_linked =
         |peer: &NodeId| transport.has_connection_to(*peer) && transport.has_connection_from(*peer);
     let up = transport.peers().into_iter().filter(is_linked);
-    let reply = Reply { up: up.map(|peer| (peer.0, reached.get(&peer).copied())).collect() };
+    let reply = Reply { up: up.map(|peer| (peer.0, None)).collect() };
     serde_json::to_vec(&reply).map(Bytes::from).map_err(|error| error.to_string())
 }
 
-async fn greet(driver: &Driver, peer: NodeId, listen: SocketAddr) -> Outcome {
-    let greeting = Greeting { listen: Some(listen).filter(|listen| !listen.ip().is_unspecified()) };
-    let body = serde_json::to_vec(&greeting).unwrap_or_default().into();
-    match driver.call(peer, Lane::Control, GroupId::CONTROL, peer_operation::GREET, body, REPLY_TIMEOUT).await
+async fn greet(driver: &Driver, peer: NodeId) -> Outcome {
+    match driver
+        .call(peer, Lane::Control, GroupId::CONTROL, peer_operation::GREET, GREETING, REPLY_TIMEOUT)
+        .await
     {
         Ok(reply) => serde_json::from_slice(&reply).map_or(Outcome::Refused, Outcome::Replied),
         Err(CallError::NotSent { .. }) if driver.transport().is_up(peer) => {
@@ -123,15 +109,15 @@ async fn greet(driver: &Driver, peer: NodeId, listen: SocketAddr) -> Outcome {
     }
 }
 
-/// Greets all peers once. `listen` is where this node listens for peers.
-pub(crate) async fn greet_all(driver: &Driver, state: &ControlState, listen: SocketAddr) -> Links {
+/// Greets all peers once.
+pub(crate) async fn greet_all(driver: &Driver, state: &ControlState) -> Links {
     let this = driver.node();
     let transport = driver.transport();
     let members = || state.nodes.iter().filter(|(node, _)| **node != this);
     let peers: BTreeSet<NodeId> = members().map(|(node, _)| *node).chain(transport.peers()).collect();
     let mut pending = peers.clone();
     let mut greetings: FuturesUnordered<_> =
-        peers.iter().copied().map(|peer| async move { (peer, greet(driver, peer, listen).await) }).collect();
+        peers.iter().copied().map(|peer| async move { (peer, greet(driver, peer).await) }).collect();
     let mut reached = BTreeSet::new();
     let mut heard_by_others = BTreeSet::new();
     let mut has_reply = false;
@@ -142,12 +128,7 @@ pub(crate) async fn greet_all(driver: &Driver, state: &ControlState, listen: Soc
         }
         if let Outcome::Replied(reply) = outcome {
             has_reply = true;
-            for (node, address) in reply.up.into_iter().filter(|(node, _)| peers.contains(&NodeId(*node))) {
-                heard_by_others.insert(NodeId(node));
-                if let Some(address) = address {
-                    transport.suggest_address(NodeId(node), address);
-                }
-            }
+            heard_by_others.extend(reply.up.into_keys().map(NodeId).filter(|node| peers.contains(node)));
         }
         // Connecting to a dead machine takes seconds to fail.
         if has_reply && !pending.iter().any(|peer| heard_by_others.contains(peer) || transport.is_up(*peer)) {
@@ -161,9 +142,7 @@ pub(crate) async fn greet_all(driver: &Driver, state: &ControlState, listen: Soc
             continue;
         } else if !reached.contains(node) {
             format!("node {} is running, but can't be reached at {}", node.0, member.peer_address)
-        } else if Feature::FullMesh.is_enabled_at(member.feature_level)
-            && !transport.has_connection_from(*node)
-        {
+        } else if !transport.has_connection_from(*node) {
             format!("node {} is running, but has not connected to this node yet", node.0)
         } else {
             links.linked += 1;

@@ -153,23 +153,12 @@ pub(crate) fn current_key(state: &ControlState) -> Result<String, HubError> {
 }
 
 /// Polls all seeds until it is clear what this node should do, and answers their requests meanwhile.
+/// Also returns the key that the seeds accepted. A new key in the file `cluster_key` takes effect while the node waits.
 ///
 /// # Errors
-/// If the data directory can't be used, the configuration is incomplete, or the client port is in use.
-pub async fn gather(config: &NodeConfig, key: &ClusterKey) -> Result<Next, NodeError> {
-    let own = DataDir::open_with(config)?.disk_id().to_owned();
-    let waiting = Waiting::start(config, key, own.clone())?;
-    let next = poll_until_decided(config, key, &own).await;
-    waiting.end(config).await;
-    Ok(next)
-}
-
-/// Like [`gather`], with the key in the file `cluster_key`. A new key in that file takes effect while the node waits.
-/// Also returns the key that the seeds accepted.
-///
-/// # Errors
-/// Those of [`gather`], [`check_reachable`] and [`ClusterKey::read`].
-pub async fn gather_with_key_file(config: &NodeConfig) -> Result<(Next, ClusterKey), NodeError> {
+/// If the data directory can't be used, the configuration is incomplete, or the client port is in use. Also those of
+/// [`check_reachable`] and [`ClusterKey::read`].
+pub async fn gather(config: &NodeConfig) -> Result<(Next, ClusterKey), NodeError> {
     let mut key = ClusterKey::read(&config.cluster_key)?;
     check_reachable(config, &config.seeds()).await?;
     let own = DataDir::open_with(config)?.disk_id().to_owned();

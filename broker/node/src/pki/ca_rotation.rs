@@ -9,8 +9,7 @@
 //! updates its files (see `certificates`) and reports that here. The next step waits for all nodes, so a node that is down
 //! or has an older release is never left behind.
 //!
-//! The cluster's first CA is in the settings of the control state. Later CAs are in the hub setting [`SETTING`], which
-//! release 0.1.0 keeps without reading it.
+//! The cluster's first CA is in the settings of the control state. Later CAs are in the hub setting [`SETTING`].
 //!
 //! Invariant: every node trusts a CA before any node presents a certificate from it.
 //!

@@ -6,8 +6,8 @@ use fleetline_cluster::ControlState;
 use fleetline_hub::stream::HubError;
 use fleetline_native::model::{CertifyReply, CertifyRequest};
 use fleetline_pki::{Lifetime, Limits, Role};
+use fleetline_types::TimestampMs;
 use fleetline_types::utc::format_time;
-use fleetline_types::{Feature, TimestampMs};
 use serde_json::{Value, json};
 
 use crate::control_group::Control;
@@ -47,10 +47,9 @@ pub(crate) async fn issue(
         .sign_client(&request.csr_pem, &role, &limits)
         .map_err(|error| HubError::Invalid(error.to_string()))?;
     let name = if request.admin { format!("administrator {}", request.name) } else { request.name };
-    let noted = control.change_credentials(now, |state, list| {
+    let noted = control.change_credentials(now, |_, list| {
         let serial = list.note(&certificate_pem, &name, None).map_err(internal)?;
-        let is_stored = !request.admin && Feature::PolicyOptions.is_enabled_at(state.settings.feature_level);
-        if let Some(issued) = list.certificates.get_mut(&serial).filter(|_| is_stored) {
+        if let Some(issued) = list.certificates.get_mut(&serial).filter(|_| !request.admin) {
             issued.permissions = limits.to_string();
         }
         Ok(serial)
@@ -69,10 +68,23 @@ pub(crate) async fn revoke(control: &Control, now: TimestampMs, serial: &str) ->
         ));
     }
     let change = |state: &ControlState, list: &mut Credentials| {
-        list.make_room(now, state.hub_setting_bytes_max());
-        list.revoke(&serial, latest_expiry(&Authorities::of(state)?, now))
+        add_revocation(list, &Authorities::of(state)?, &serial, now)
     };
     control.change_credentials(now, change).await
+}
+
+fn add_revocation(
+    list: &mut Credentials,
+    authorities: &Authorities,
+    serial: &str,
+    now: TimestampMs,
+) -> Result<(), HubError> {
+    let until = latest_expiry(authorities, now);
+    // With an external CA, no revocation is dropped. Release 0.3.0 stored an expiry of two years, which that CA may exceed.
+    if until != NO_EXPIRY {
+        list.make_room(now);
+    }
+    list.revoke(serial, until)
 }
 
 /// The latest possible expiry of a certificate that is valid at `now`, in seconds since 1970.
@@ -127,6 +139,16 @@ mod tests {
         // The row of an issued certificate is less than three times as long as its stored entry.
         let bytes = rows(&list, None).to_string().len() + 3 * fleetline_cluster::HUB_SETTING_BYTES_MAX;
         assert!(bytes < fleetline_native::limits::HEAD_BYTES_MAX, "{bytes}");
+    }
+
+    #[test]
+    fn a_full_list_keeps_the_old_revocations_of_an_external_pki() {
+        let mut list = Credentials::default();
+        while list.revoke(&format!("{:x}", list.revoked.len() + 1), 1).is_ok() {}
+        let (mut authorities, now) = (Authorities::default(), TimestampMs(9000));
+        assert!(add_revocation(&mut list, &authorities, "abcdef", now).is_err() && list.is_revoked("1"));
+        authorities.signing.key = "the cluster's own key".to_owned();
+        assert!(add_revocation(&mut list, &authorities, "abcdef", now).is_ok() && !list.is_revoked("1"));
     }
 
     #[test]

@@ -1,19 +1,19 @@
 //! The cluster's record of its credentials: issued and revoked certificates, expelled nodes, and the uses of join tokens.
 //!
 //! The record is the hub setting [`SETTING`]. It is changed with compare-and-set ([`Control::change_setting`]), so each use
-//! of a token is counted once. Release 0.1.0 keeps the setting without reading it. It contains no secrets.
+//! of a token is counted once. It contains no secrets.
 //!
 //! Invariants:
 //! 1. A revocation outlasts its certificate, because the clock can be wrong. Only a full list drops an expired entry, to make
 //!    room for a new revocation. Without an expired entry, it rejects the new revocation.
 //! 2. Issued certificates are listed as far as there is room. Those of nodes are dropped last, because an expulsion revokes
 //!    only listed certificates.
-//! 3. From feature level 2, revocations leave room for join tokens and expulsions.
+//! 3. Revocations leave room for join tokens and expulsions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use fleetline_cluster::{ControlState, HUB_SETTING_BYTES_MAX};
+use fleetline_cluster::{ControlState, HUB_SETTING_BYTES_MAX, LARGE_SETTING_BYTES_MAX};
 use fleetline_hub::stream::HubError;
 use fleetline_pki::{AuthError, Lifetime, serial_of_pem};
 use fleetline_types::{NodeId, TimestampMs};
@@ -30,8 +30,6 @@ pub(crate) const SERIAL_MAX: usize = 40;
 /// How many revocations an operator can store. Release 0.3.0 had room for at most 2,904. The report of certificates takes
 /// about 120 bytes for each, and must fit into the 1 MiB of a frame's head.
 const REVOKED_MAX: usize = 5000;
-/// How many revocations leave room for join tokens in the smaller setting of feature level 1.
-const SMALL_REVOKED_MAX: usize = 750;
 
 /// A certificate from the cluster's CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +43,7 @@ pub(crate) struct Issued {
     /// The validity period, in seconds since 1970.
     pub(crate) from: i64,
     pub(crate) until: i64,
-    /// The permissions of a client, such as `read group=billing`. From feature level 5.
+    /// The permissions of a client, such as `read group=billing`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) permissions: String,
 }
@@ -81,8 +79,7 @@ impl TokenUse {
 pub(crate) struct Credentials {
     /// By serial number.
     pub(crate) certificates: BTreeMap<String, Issued>,
-    /// Revoked serial numbers, with the expiry of their certificates in seconds since 1970. Earlier releases drop an
-    /// entry at that time.
+    /// Revoked serial numbers, with the expiry of their certificates in seconds since 1970.
     pub(crate) revoked: BTreeMap<String, i64>,
     /// Nodes whose connections are rejected, even if a group still needs their vote.
     pub(crate) expelled: BTreeSet<u64>,
@@ -119,31 +116,31 @@ impl Credentials {
     }
 
     /// The time by which this list drops expired tokens and certificates. A clock that is ahead must not erase the limits of
-    /// tokens, so they expire only to make room. A large setting has separate room for revocations.
-    fn expiry_time(&self, stored_bytes: usize, bytes_max: usize, now: TimestampMs) -> TimestampMs {
-        let separate = if bytes_max > HUB_SETTING_BYTES_MAX { self.revoked_bytes() } else { 0 };
-        if stored_bytes > HUB_SETTING_BYTES_MAX / 2 + separate { now } else { TimestampMs(0) }
+    /// tokens, so they expire only to make room. Revocations have separate room.
+    fn expiry_time(&self, stored_bytes: usize, now: TimestampMs) -> TimestampMs {
+        if stored_bytes > HUB_SETTING_BYTES_MAX / 2 + self.revoked_bytes() { now } else { TimestampMs(0) }
     }
 
     /// Drops expired tokens and certificates, and encodes the setting. Apart from its revocations, it exceeds
     /// [`HUB_SETTING_BYTES_MAX`] only if no client's certificate is left to drop.
-    fn write(&mut self, now: TimestampMs, bytes_max: usize) -> Result<Bytes, HubError> {
+    fn write(&mut self, now: TimestampMs) -> Result<Bytes, HubError> {
         self.drop_expired(now);
         let internal = |error: serde_json::Error| HubError::Internal(error.to_string());
         let revoked_bytes = self.revoked_bytes();
         loop {
             let bytes = serde_json::to_vec(self).map_err(internal)?;
-            if bytes.len() <= bytes_max.min(HUB_SETTING_BYTES_MAX + revoked_bytes) {
+            if bytes.len() <= LARGE_SETTING_BYTES_MAX.min(HUB_SETTING_BYTES_MAX + revoked_bytes) {
                 return Ok(bytes.into());
             }
             let oldest =
                 self.certificates.iter().min_by_key(|(_, issued)| (issued.node.is_some(), issued.from));
-            let oldest = oldest.filter(|(_, issued)| issued.node.is_none() || bytes.len() > bytes_max);
+            let oldest =
+                oldest.filter(|(_, issued)| issued.node.is_none() || bytes.len() > LARGE_SETTING_BYTES_MAX);
             let Some(serial) = oldest.map(|(serial, _)| serial.clone()) else {
-                if bytes.len() <= bytes_max {
+                if bytes.len() <= LARGE_SETTING_BYTES_MAX {
                     return Ok(bytes.into());
                 }
-                let text = "the list of credentials is full: finish the cluster's upgrade, or wait until join tokens expire";
+                let text = "the list of credentials is full: wait until join tokens expire";
                 return Err(HubError::Invalid(text.to_owned()));
             };
             self.certificates.remove(&serial);
@@ -163,10 +160,9 @@ impl Credentials {
     }
 
     /// If the list of revocations is full, drops the entries that expired first until one more fits.
-    pub(crate) fn make_room(&mut self, now: TimestampMs, bytes_max: usize) {
-        let limit = if bytes_max > HUB_SETTING_BYTES_MAX { REVOKED_MAX } else { SMALL_REVOKED_MAX };
+    pub(crate) fn make_room(&mut self, now: TimestampMs) {
         let now = i64::try_from(now.0 / 1000).unwrap_or(i64::MAX).min(NO_EXPIRY);
-        while self.revoked.len() >= limit {
+        while self.revoked.len() >= REVOKED_MAX {
             let expired = self.revoked.iter().filter(|(_, until)| **until < now);
             let Some((serial, _)) = expired.min_by_key(|(_, until)| **until) else { return };
             self.revoked.remove(&serial.clone());
@@ -218,9 +214,8 @@ impl Control {
             let before = Credentials::read(value)?;
             let mut credentials = before.clone();
             let output = change(state, &mut credentials)?;
-            let bytes_max = state.hub_setting_bytes_max();
-            let now = before.expiry_time(value.len(), bytes_max, now);
-            let next = if credentials == before { None } else { Some(credentials.write(now, bytes_max)?) };
+            let now = before.expiry_time(value.len(), now);
+            let next = if credentials == before { None } else { Some(credentials.write(now)?) };
             Ok((next, output))
         })
         .await
@@ -229,8 +224,6 @@ impl Control {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_cluster::LARGE_SETTING_BYTES_MAX;
-
     use super::*;
 
     fn issued(name: &str, node: Option<u64>, from: i64) -> Issued {
@@ -243,8 +236,8 @@ mod tests {
         list.revoke("feed", 5000).unwrap();
         list.tokens.insert("token".to_owned(), TokenUse::default());
         for (list_bytes, kept) in [(1000, 1), (HUB_SETTING_BYTES_MAX, 0)] {
-            let now = list.expiry_time(list_bytes, HUB_SETTING_BYTES_MAX, TimestampMs(u64::MAX));
-            list.write(now, HUB_SETTING_BYTES_MAX).unwrap();
+            let now = list.expiry_time(list_bytes, TimestampMs(u64::MAX));
+            list.write(now).unwrap();
             assert_eq!((list.revoked.len(), list.tokens.len()), (1, kept));
         }
     }
@@ -254,21 +247,25 @@ mod tests {
     fn nothing_revoked_is_forgotten() {
         let mut list = Credentials::default();
         for serial in 0..2000 {
-            list.certificates
-                .insert(format!("{serial:032x}"), issued("client-line", Some(serial), serial as i64));
+            let node = (serial == 3).then_some(serial);
+            list.certificates.insert(format!("{serial:032x}"), issued("client-line", node, serial as i64));
         }
         list.expel(NodeId(3));
         list.revoke("feed", 5000).unwrap();
         assert_eq!(list.revoked, BTreeMap::from([(format!("{:032x}", 3), 103), ("feed".to_owned(), 5000)]));
-        let stored = list.write(TimestampMs(50_000), HUB_SETTING_BYTES_MAX).unwrap();
+        let stored = list.write(TimestampMs(50_000)).unwrap();
         let back = Credentials::read(&stored).unwrap();
-        assert!(stored.len() <= HUB_SETTING_BYTES_MAX && back == list && back.revoked.len() == 2);
+        assert!(
+            stored.len() <= HUB_SETTING_BYTES_MAX + back.revoked_bytes()
+                && back == list
+                && back.revoked.len() == 2
+        );
         assert!(back.certificates.len() > 100 && back.certificates.contains_key(&format!("{:032x}", 1999)));
-        list.write(TimestampMs(200_000), HUB_SETTING_BYTES_MAX).unwrap();
+        list.write(TimestampMs(200_000)).unwrap();
         assert_eq!(list.revoked, back.revoked);
 
-        list.revoked = (0..2000).map(|serial| (format!("{serial:032x}"), 5000)).collect();
-        assert!(matches!(list.write(TimestampMs(0), HUB_SETTING_BYTES_MAX), Err(HubError::Invalid(_))));
+        list.revoked = (0..30_000).map(|serial| (format!("{serial:032x}"), 5000)).collect();
+        assert!(matches!(list.write(TimestampMs(0)), Err(HubError::Invalid(_))));
         assert!(Credentials::read(b"[1]").is_err() && Credentials::read(b"").is_ok());
     }
 
@@ -288,35 +285,27 @@ mod tests {
 
     #[test]
     fn revocations_leave_room_for_tokens_and_expulsions() {
-        let mut state = ControlState::default();
-        state.settings.feature_level = fleetline_types::Feature::LargeSettings.level();
-        let large = state.hub_setting_bytes_max();
-        for (count, limit) in [(750, HUB_SETTING_BYTES_MAX), (REVOKED_MAX, large)] {
-            let mut list = permanently_revoked(count);
-            list.certificates.insert("feed".to_owned(), issued("node", Some(3), 0));
-            for id in 0..50 {
-                list.tokens.insert(format!("{id:016x}"), TokenUse::default());
-                list.expel(NodeId(id));
-            }
-            let back = Credentials::read(&list.write(TimestampMs(0), limit).unwrap()).unwrap();
-            assert_eq!((back.revoked.len(), back.tokens.len(), back.expelled.len()), (count + 1, 50, 50));
+        let mut list = permanently_revoked(REVOKED_MAX);
+        list.certificates.insert("feed".to_owned(), issued("node", Some(3), 0));
+        for id in 0..50 {
+            list.tokens.insert(format!("{id:016x}"), TokenUse::default());
+            list.expel(NodeId(id));
         }
+        let back = Credentials::read(&list.write(TimestampMs(0)).unwrap()).unwrap();
+        assert_eq!((back.revoked.len(), back.tokens.len(), back.expelled.len()), (REVOKED_MAX + 1, 50, 50));
     }
 
     #[test]
     fn a_crowded_list_keeps_the_certificates_that_an_expulsion_revokes() {
-        let large = LARGE_SETTING_BYTES_MAX;
-        for (count, limit, listed) in [(750, HUB_SETTING_BYTES_MAX, 50..200), (900, large, 600..650)] {
-            let mut list = permanently_revoked(count);
-            list.certificates.insert("feed".to_owned(), issued("administrator", Some(3), 0));
-            for serial in (1000..2000).take(listed.end) {
-                list.certificates.insert(format!("{serial:032x}"), issued("client", None, serial));
-            }
-            let mut back = Credentials::read(&list.write(TimestampMs(0), limit).unwrap()).unwrap();
-            assert!(listed.contains(&back.certificates.len()));
-            back.expel(NodeId(3));
-            assert!(back.is_revoked("feed"), "{count} revocations");
+        let mut list = permanently_revoked(900);
+        list.certificates.insert("feed".to_owned(), issued("administrator", Some(3), 0));
+        for serial in 1000..1650 {
+            list.certificates.insert(format!("{serial:032x}"), issued("client", None, serial));
         }
+        let mut back = Credentials::read(&list.write(TimestampMs(0)).unwrap()).unwrap();
+        assert!((600..650).contains(&back.certificates.len()));
+        back.expel(NodeId(3));
+        assert!(back.is_revoked("feed"));
     }
 
     #[test]
@@ -327,7 +316,7 @@ mod tests {
         for serial in 0..count {
             list.revoke(&format!("{serial:040x}"), NO_EXPIRY).unwrap();
         }
-        let stored = list.write(TimestampMs(0), LARGE_SETTING_BYTES_MAX).unwrap();
+        let stored = list.write(TimestampMs(0)).unwrap();
         assert_eq!(Credentials::read(&stored).unwrap().revoked.len(), count);
     }
 
@@ -336,28 +325,20 @@ mod tests {
         let mut list = permanently_revoked(REVOKED_MAX - 2);
         list.revoke("beef", 200).unwrap();
         list.revoke("feed", 100).unwrap();
-        list.make_room(TimestampMs(100_000), LARGE_SETTING_BYTES_MAX);
+        list.make_room(TimestampMs(100_000));
         assert_eq!(list.revoked.len(), REVOKED_MAX);
         for _ in 0..2 {
-            list.make_room(TimestampMs(u64::MAX), LARGE_SETTING_BYTES_MAX);
+            list.make_room(TimestampMs(u64::MAX));
             assert!(list.is_revoked("beef") && !list.is_revoked("feed"));
         }
         list.revoke("face", NO_EXPIRY).unwrap();
-
-        let mut small = permanently_revoked(SMALL_REVOKED_MAX - 1);
-        small.revoke("feed", 100).unwrap();
-        small.make_room(TimestampMs(200_000), HUB_SETTING_BYTES_MAX);
-        assert!(!small.is_revoked("feed"));
     }
 
     #[test]
     fn many_revocations_do_not_expose_tokens_to_a_wrong_clock() {
         let mut list = permanently_revoked(REVOKED_MAX);
-        let stored = list.write(TimestampMs(0), LARGE_SETTING_BYTES_MAX).unwrap();
-        assert_eq!(
-            list.expiry_time(stored.len(), LARGE_SETTING_BYTES_MAX, TimestampMs(u64::MAX)),
-            TimestampMs(0)
-        );
+        let stored = list.write(TimestampMs(0)).unwrap();
+        assert_eq!(list.expiry_time(stored.len(), TimestampMs(u64::MAX)), TimestampMs(0));
     }
 
     #[test]

@@ -92,11 +92,11 @@ impl SpaceMeter {
     }
 }
 
-/// The time of each node's last answer, and its space. Release 0.4.0 and earlier don't report space.
+/// The time of each node's last answer, and its space.
 #[derive(Debug)]
 pub(super) struct SpaceReports {
     begun: Instant,
-    latest: Mutex<BTreeMap<NodeId, (Instant, Option<NodeSpace>)>>,
+    latest: Mutex<BTreeMap<NodeId, (Instant, NodeSpace)>>,
 }
 
 impl SpaceReports {
@@ -104,8 +104,8 @@ impl SpaceReports {
         SpaceReports { begun: Instant::now(), latest: Mutex::default() }
     }
 
-    pub(super) fn record(&self, node: NodeId, space: Option<&SpaceReport>) {
-        self.latest.lock().insert(node, (Instant::now(), space.map(NodeSpace::from)));
+    pub(super) fn record(&self, node: NodeId, space: &SpaceReport) {
+        self.latest.lock().insert(node, (Instant::now(), NodeSpace::from(space)));
     }
 
     /// The members' space. A member without a recent answer counts as down. Without `dead_after`, none counts as lost.
@@ -120,7 +120,7 @@ impl SpaceReports {
                 seen.lost.insert(node);
             }
             match answer.filter(|_| silence <= REPORT_AGE_MAX) {
-                Some((_, space)) => seen.spaces.extend(space.clone().map(|space| (node, space))),
+                Some((_, space)) => drop(seen.spaces.insert(node, space.clone())),
                 None => drop(seen.down.insert(node)),
             }
         }
@@ -153,7 +153,7 @@ mod tests {
         }
     }
 
-    /// Node 1 keeps answering, node 2 has an earlier release, node 3 is in maintenance, and node 4 never answers.
+    /// Nodes 1 and 2 keep answering, node 3 is in maintenance, and node 4 never answers.
     #[tokio::test(start_paused = true)]
     async fn silent_nodes_lose_their_reports_and_then_count_as_lost() {
         let members = (1..=4).map(|id| (NodeId(id), Member::default()));
@@ -161,17 +161,17 @@ mod tests {
         let maintenance = HubSetting { version: 1, value: "3".into() };
         state.hub.insert(ControlState::MAINTENANCE_SETTING.to_owned(), maintenance);
         let (reports, space) = (SpaceReports::new(), SpaceReport::default());
-        reports.record(NodeId(3), Some(&space));
+        reports.record(NodeId(3), &space);
         let table: [(u64, [&[u64]; 3]); 4] = [
-            (1, [&[1, 3], &[4], &[]]),
-            (10, [&[1], &[3, 4], &[]]),
-            (23 * 3600, [&[1], &[3, 4], &[4]]),
-            (3600, [&[1], &[3, 4], &[3, 4]]),
+            (1, [&[1, 2, 3], &[4], &[]]),
+            (10, [&[1, 2], &[3, 4], &[]]),
+            (23 * 3600, [&[1, 2], &[3, 4], &[4]]),
+            (3600, [&[1, 2], &[3, 4], &[3, 4]]),
         ];
         for (seconds, expected) in table {
             tokio::time::advance(Duration::from_secs(seconds)).await;
-            reports.record(NodeId(1), Some(&space));
-            reports.record(NodeId(2), None);
+            reports.record(NodeId(1), &space);
+            reports.record(NodeId(2), &space);
             let seen = reports.observations(&state, Some(Duration::from_secs(300)));
             let expected = expected.map(|ids| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>());
             assert_eq!([seen.spaces.into_keys().collect(), seen.down, seen.lost], expected, "{seconds}");

@@ -5,23 +5,21 @@
 use bytes::Bytes;
 use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_hub::stream::HubError;
-use fleetline_native::model::LeaderChange;
-use fleetline_types::{Feature, NodeId, PartitionId};
+use fleetline_types::{NodeId, PartitionId};
 
 use crate::control_group::Control;
 
-pub(crate) async fn change(control: &Control, change: LeaderChange) -> Result<(), HubError> {
-    match change {
-        LeaderChange::Maintenance { node, is_on } => {
-            set(control, ControlState::MAINTENANCE_SETTING, |state| maintenance(state, node, is_on)).await
-        }
-        LeaderChange::Unpin => set(control, ControlState::PINNED_LEADERS_SETTING, |_| Ok(Bytes::new())).await,
-        _ => Err(HubError::Invalid("this release doesn't know the change".to_owned())),
-    }
+/// Begins or ends the maintenance of a node.
+pub(crate) async fn set_maintenance(control: &Control, node: NodeId, is_on: bool) -> Result<(), HubError> {
+    set(control, ControlState::MAINTENANCE_SETTING, |state| maintenance(state, node, is_on)).await
 }
 
-/// Makes `node` the preferred leader of a partition, and pins it so that balancing leaves it there. A hub with
-/// nodes of an earlier release has no pins.
+/// Lets balancing choose all leaders again.
+pub(crate) async fn unpin(control: &Control) -> Result<(), HubError> {
+    set(control, ControlState::PINNED_LEADERS_SETTING, |_| Ok(Bytes::new())).await
+}
+
+/// Makes `node` the preferred leader of a partition, and pins it so that balancing leaves it there.
 pub(crate) async fn transfer(
     control: &Control,
     partition: PartitionId,
@@ -39,7 +37,7 @@ pub(crate) async fn transfer(
         .await
     {
         // The planner was faster, and it follows the pin.
-        Err(HubError::Invalid(_)) if control.view().supports_pins() => Ok(()),
+        Err(HubError::Invalid(_)) => Ok(()),
         result => result.map(drop),
     }
 }
@@ -61,12 +59,6 @@ async fn set(
 fn maintenance(state: &ControlState, node: NodeId, is_on: bool) -> Result<Bytes, HubError> {
     if !state.nodes.contains_key(&node) {
         return Err(HubError::NotFound(format!("node {}", node.0)));
-    }
-    if is_on && !Feature::MaintenanceMode.is_enabled_at(state.settings.feature_level) {
-        return Err(HubError::Invalid(format!(
-            "maintenance mode needs feature level {needed}: see `fleetline cluster upgrade`",
-            needed = Feature::MaintenanceMode.level()
-        )));
     }
     Ok(state.with_maintenance(node, is_on))
 }
@@ -93,11 +85,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn maintenance_needs_a_member_and_the_feature_level() {
-        let mut state =
+    fn maintenance_needs_a_member() {
+        let state =
             ControlState { nodes: [(NodeId(1), Member::default())].into(), ..ControlState::default() };
-        assert!(matches!(maintenance(&state, NodeId(1), true), Err(HubError::Invalid(_))));
-        state.settings.feature_level = Feature::MaintenanceMode.level();
         assert!(matches!(maintenance(&state, NodeId(2), true), Err(HubError::NotFound(_))));
         assert_eq!(maintenance(&state, NodeId(1), true).unwrap(), "1");
     }

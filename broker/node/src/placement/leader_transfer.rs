@@ -234,7 +234,7 @@ mod tests {
         let (nodes, groups) = three_voters(&network).await;
         let transfers = LeaderTransfers::new(driver_of(&nodes[0]), Arc::default());
         groups[1].stop().await;
-        nodes[0].partition(PARTITION).unwrap().follow_level(2).await.unwrap();
+        nodes[0].partition(PARTITION).unwrap().follow_level(fleetline_types::FEATURE_LEVEL).await.unwrap();
         assert!(!transfers.is_ready(&groups[0], NodeId(2)).await);
         assert!(transfers.is_ready(&groups[0], NodeId(3)).await);
     }

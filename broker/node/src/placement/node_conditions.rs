@@ -2,9 +2,6 @@
 //!
 //! Every second, each node asks its peers for the condition of their disks and for the nodes that they can't reach. Nothing is
 //! stored or replicated, because a node with a stalled disk can do neither.
-//!
-//! A node of release 0.3.0 or earlier gives no report, and counts as healthy. It also hands groups to their preferred leader
-//! whatever that node's condition is. So this node declines its offers while it would only have to hand the groups back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleetline_cluster::leadership::{Comparison, Conditions, DiskCondition};
+use fleetline_cluster::ControlState;
+use fleetline_cluster::leadership::{Conditions, DiskCondition};
 use fleetline_cluster::placement::Observations;
-use fleetline_cluster::{ControlState, Member};
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_transport::Lane;
-use fleetline_types::{Feature, GroupId, NodeId};
+use fleetline_types::{GroupId, NodeId};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
@@ -50,10 +47,9 @@ struct Report {
     /// The members that it doesn't reach. A member that it doesn't know yet is in neither list.
     #[prost(uint64, repeated, tag = "5")]
     unreached: Vec<u64>,
-    /// Release 0.4.0 neither sends nor reads this.
     #[prost(message, optional, tag = "6")]
     space: Option<SpaceReport>,
-    /// Most peers don't reach the node at its advertised IP address. Release 0.4.0 neither sends nor reads this.
+    /// Most peers don't reach the node at its advertised IP address.
     #[prost(bool, tag = "7")]
     has_wrong_address: bool,
 }
@@ -70,8 +66,6 @@ impl Report {
 
 enum Answer {
     Report(Report),
-    /// The peer's release has no reports.
-    OldRelease,
     /// The peer is connected to this node, but this node can't send to it.
     NotSent,
     Silence,
@@ -159,9 +153,8 @@ impl NodeConditions {
         if seen.down.is_disjoint(running) {
             return seen;
         }
-        let unknown =
-            state.nodes.iter().filter(|(node, _)| seen.down.contains(node) && running.contains(node));
-        let asked: Vec<_> = unknown.map(|(node, member)| self.ask(*node, member)).collect();
+        let unknown = state.nodes.keys().filter(|node| seen.down.contains(node) && running.contains(node));
+        let asked: Vec<_> = unknown.map(|node| self.ask(*node)).collect();
         join_all(asked).await;
         self.spaces.observations(state, None)
     }
@@ -210,31 +203,23 @@ impl NodeConditions {
         let mut reports: BTreeMap<NodeId, Report> =
             self.own_report().map(|own| (this, own)).into_iter().collect();
         if let Some(own) = reports.get(&this) {
-            self.spaces.record(this, own.space.as_ref());
+            self.record_space(this, own);
         }
-        let state = self.control.view();
-        let peers: Vec<_> = state.nodes.iter().filter(|(node, _)| **node != this).collect();
-        let asked: Vec<_> = peers.iter().map(|(peer, member)| self.ask(**peer, member)).collect();
-        let mut old = BTreeSet::new();
+        let asked: Vec<_> =
+            self.members().into_iter().filter(|node| *node != this).map(|peer| self.ask(peer)).collect();
         let mut not_sent = BTreeSet::new();
         for (peer, answer) in join_all(asked).await {
             match answer {
                 Answer::Report(report) => drop(reports.insert(peer, report)),
-                Answer::OldRelease => drop(old.insert(peer)),
                 Answer::NotSent => drop(not_sent.insert(peer)),
                 Answer::Silence => {}
             }
         }
-        let reported = reports.iter().map(|(node, report)| (*node, report.disk()));
-        let disks = reported.chain(old.iter().map(|node| (*node, DiskCondition::default()))).collect();
+        let disks = reports.iter().map(|(node, report)| (*node, report.disk())).collect();
         let wrong_addresses =
             reports.iter().filter(|(_, report)| report.has_wrong_address).map(|(node, _)| *node).collect();
         let polled =
             Conditions { disks, cut_links: links.update(&reports), wrong_addresses, ..Conditions::default() };
-
-        let members = self.members();
-        old.retain(|peer| matches!(polled.compare(*peer, this, &members), Comparison::Worse(_)));
-        self.driver.decline_leadership_from(old);
         *self.not_sent.lock() = not_sent;
         let before = std::mem::replace(&mut *self.polled.lock(), polled.clone());
         for (one, other) in polled.cut_links.difference(&before.cut_links) {
@@ -244,35 +229,33 @@ impl NodeConditions {
 
     /// Asks a node for its disk's condition now. The last poll may be from before its restart.
     pub(super) async fn refresh_disk(&self, node: NodeId) {
-        let state = self.control.view();
-        let Some(member) = state.nodes.get(&node) else { return };
-        match self.answer_of(node, member).await {
+        match self.answer_of(node).await {
             Answer::Report(report) => drop(self.polled.lock().disks.insert(node, report.disk())),
-            Answer::OldRelease => {}
             Answer::NotSent | Answer::Silence => drop(self.polled.lock().disks.remove(&node)),
         }
     }
 
     /// Gets a node's answer, and records its space.
-    async fn ask(&self, node: NodeId, member: &Member) -> (NodeId, Answer) {
-        let answer = self.answer_of(node, member).await;
-        match &answer {
-            Answer::Report(report) => self.spaces.record(node, report.space.as_ref()),
-            Answer::OldRelease => self.spaces.record(node, None),
-            Answer::NotSent | Answer::Silence => {}
+    async fn ask(&self, node: NodeId) -> (NodeId, Answer) {
+        let answer = self.answer_of(node).await;
+        if let Answer::Report(report) = &answer {
+            self.record_space(node, report);
         }
         (node, answer)
     }
 
-    async fn answer_of(&self, peer: NodeId, member: &Member) -> Answer {
+    fn record_space(&self, node: NodeId, report: &Report) {
+        if let Some(space) = &report.space {
+            self.spaces.record(node, space);
+        }
+    }
+
+    async fn answer_of(&self, peer: NodeId) -> Answer {
         if peer == self.node() {
             return self.own_report().map_or(Answer::Silence, Answer::Report);
         }
         if !self.driver.transport().is_up(peer) {
             return Answer::Silence;
-        }
-        if !Feature::MaintenanceMode.is_enabled_at(member.feature_level) {
-            return Answer::OldRelease;
         }
         let operation = peer_operation::CONDITION;
         let call =

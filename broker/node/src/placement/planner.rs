@@ -7,13 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_cluster::placement::{Observations, PlacementChange, plan_observed};
-use fleetline_cluster::{ControlCommand, ControlState, Rising};
+use fleetline_cluster::placement::{Observations, PlacementChange, plan};
+use fleetline_cluster::upgrade_delay::{self, Step};
+use fleetline_cluster::{ControlCommand, ControlState};
+use fleetline_env::Clock;
+use fleetline_hub::log_limit::LogLimit;
 use fleetline_raft_driver::Driver;
-use fleetline_types::{Feature, GroupId, NodeId};
+use fleetline_types::{GroupId, NodeId};
 use tokio::time::Instant;
 
 use crate::control_group::Control;
+use crate::feature_level;
 use crate::placement::intervals::{Pace, ticks};
 use crate::placement::node_conditions::NodeConditions;
 use crate::placement::reconcile::{Reconciler, alive};
@@ -38,6 +42,7 @@ fn moves_max(log_bytes: u64, groups: usize, nodes: usize) -> usize {
 pub(crate) struct Planner {
     pub(crate) driver: Arc<Driver>,
     pub(crate) control: Control,
+    pub(crate) clock: Arc<dyn Clock>,
     pub(crate) reconciler: Arc<Reconciler>,
     pub(crate) conditions: Arc<NodeConditions>,
     pub(crate) dead_after: Duration,
@@ -50,7 +55,6 @@ impl Planner {
         let mut pace = Pace::new(ticks(Duration::from_secs(1)), self.control.watch());
         let mut seen: BTreeMap<NodeId, Instant> = BTreeMap::new();
         let begun = Instant::now();
-        let mut rising = Rising::default();
         loop {
             if self.control.view().is_forming() {
                 tokio::time::sleep(FORMING_STEP).await;
@@ -59,7 +63,6 @@ impl Planner {
             }
             if !self.control.is_leader() {
                 seen.clear();
-                rising = Rising::default();
                 continue;
             }
             let state = self.control.view();
@@ -74,9 +77,7 @@ impl Planner {
             observed.down.extend(&down);
             self.propose_placement(&state, &observed).await;
             self.reconciler.reconcile_control(&state, &observed.lost, &down).await;
-            if let Some(to) = rising.due(&state, begun.elapsed(), self.upgrade_after) {
-                self.raise_level(to).await;
-            }
+            self.follow_upgrade(begun.elapsed()).await;
         }
     }
 
@@ -105,12 +106,22 @@ impl Planner {
     }
 
     /// Raises the feature level, once all nodes have supported it for long enough.
-    async fn raise_level(&self, to: u32) {
-        match self.control.propose(&ControlCommand::RaiseFeatureLevel { to }).await {
-            Ok(_) => tracing::info!(level = to, "the cluster's feature level has risen"),
-            Err(error) => {
-                tracing::info!(%error, "raising the cluster's feature level failed and will be retried")
-            }
+    async fn follow_upgrade(&self, uptime: Duration) {
+        static LOG: LogLimit = LogLimit::new();
+        let done = match upgrade_delay::next_step(
+            &self.control.view(),
+            self.clock.wall(),
+            uptime,
+            self.upgrade_after,
+        ) {
+            Some(Step::Store(command)) => self.control.propose(&command).await.map(drop),
+            Some(Step::Raise(to)) => feature_level::raise(&self.control, to).await,
+            None => Ok(()),
+        };
+        if let Err(error) = done
+            && let Some(suppressed) = LOG.allow(())
+        {
+            tracing::warn!(%error, suppressed, "a step towards the next feature level failed and will be retried");
         }
     }
 
@@ -136,10 +147,7 @@ impl Planner {
             seen.get(*node).is_some_and(|last| now - *last > state.lost_after(**node, self.dead_after))
         };
         // A node behind a one-way firewall would accept replicas, and then couldn't lead them.
-        let is_mute = |node: &NodeId| {
-            Feature::FullMesh.is_enabled_at(state.nodes[node].feature_level)
-                && !self.driver.transport().has_connection_from(*node)
-        };
+        let is_mute = |node: &NodeId| !self.driver.transport().has_connection_from(*node);
         let down = others.iter().copied().filter(|node| !alive.contains(node) || is_mute(node)).collect();
         (down, others.iter().filter(away).copied().collect())
     }
@@ -147,7 +155,7 @@ impl Planner {
     async fn propose_placement(&self, state: &ControlState, observed: &Observations) {
         let most = moves_max(self.driver.log().stats().bytes, self.driver.groups().len(), state.nodes.len());
         let (first, moves): (Vec<_>, Vec<_>) =
-            plan_observed(state, observed, most).into_iter().partition(|change| change.expected_epoch == 0);
+            plan(state, observed, most).into_iter().partition(|change| change.expected_epoch == 0);
         // First placements move no data. Proposed together, they share one disk write.
         futures::future::join_all(first.into_iter().map(|change| self.propose_change(change))).await;
         for change in moves {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_cluster::leadership::{Comparison, Conditions};
-use fleetline_cluster::placement::control_voters_avoiding;
+use fleetline_cluster::placement::control_voters;
 use fleetline_cluster::reconcile::{Observed, ReconcileStep, next_step};
 use fleetline_cluster::{ControlCommand, ControlState, Placement};
 use fleetline_hub::open_calls::OpenCalls;
@@ -88,7 +88,7 @@ impl Reconciler {
         if state.nodes.is_empty() || !status.is_leader || self.driver.holds_proposals(GroupId::CONTROL) {
             return;
         }
-        let voters = control_voters_avoiding(state, &status.voters, lost, down);
+        let voters = control_voters(state, &status.voters, lost, down);
         let learners: BTreeSet<NodeId> = state
             .nodes
             .keys()

@@ -140,7 +140,7 @@ mod tests {
         }
     }
 
-    /// A node of release 0.3.0 asks `votes` before it hands a group to its preferred leader.
+    /// A leader asks `votes` before it hands a group over. A node in the first phase of its start relies on that.
     #[tokio::test(start_paused = true)]
     async fn a_node_declines_the_offers_of_some_peers() {
         let network = MemNetwork::new(MemOptions::default());

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_cluster::{ControlCommand, Member};
+use fleetline_cluster::ControlCommand;
 use fleetline_hub::stream::HubError;
 use fleetline_raft_driver::Driver;
 use fleetline_types::streams::{CATALOG_SETTING, number_after_loss};
-use fleetline_types::{Feature, GroupId, NodeId, Term};
+use fleetline_types::{GroupId, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::after_restore::now_ms;
@@ -38,9 +38,6 @@ pub(super) struct Recovered {
     pub(super) survivor: u64,
     /// The lost nodes.
     pub(super) lost: Vec<u64>,
-    /// Whether it raises a hub below the level of [`Feature::StreamOrigins`]. Files of release 0.3.0 lack this field.
-    #[serde(default)]
-    pub(super) raises_level: bool,
 }
 
 /// Once this node leads, removes the lost nodes and records the recovery. Does nothing if there was no recovery.
@@ -144,9 +141,6 @@ async fn retire_stream_numbers(driver: &Driver, control: &Control, data: &DataDi
         // Another node may lead by now, and this node refuses new streams until the step is done.
         control.refresh().await?;
     }
-    if recovery.raises_level {
-        raise_level(control).await?;
-    }
     let state = control.view();
     let mut catalog = state.streams();
     let numbers = driver.log().groups().into_iter().filter_map(|group| group.partition()?.stream_number());
@@ -158,9 +152,7 @@ async fn retire_stream_numbers(driver: &Driver, control: &Control, data: &DataDi
         catalog.skip_to(highest + 1);
     }
     catalog.skip_to(number_after_loss(catalog.next_number(), now_ms()));
-    if recovery.raises_level || Feature::StreamOrigins.is_enabled_at(state.settings.feature_level) {
-        catalog.begin_origin(now_ms());
-    }
+    catalog.begin_origin(now_ms());
     let name = CATALOG_SETTING.to_owned();
     let expected_version = state.streams_version();
     propose(
@@ -170,30 +162,6 @@ async fn retire_stream_numbers(driver: &Driver, control: &Control, data: &DataDi
     .await?;
     driver.hold_proposals(GroupId::CONTROL, false);
     data.write_json(RETIRED_FILE, &recovery).map_err(|error| error.to_string())
-}
-
-/// Raises a hub in which a new stream wouldn't start above the offsets of a lost stream with its name. It rises to the level of
-/// [`Feature::CompatibilityOptions`], because it would lose the behavior of its release at the level in between.
-///
-/// The level needs the support of all members, and the others may not be running. So this node announces it for them:
-/// each survivor has run `recover` with this release, and lost nodes can't return.
-async fn raise_level(control: &Control) -> Result<(), String> {
-    let (state, to) = (control.view(), Feature::CompatibilityOptions.level());
-    if Feature::StreamOrigins.is_enabled_at(state.settings.feature_level) {
-        return Ok(());
-    }
-    for member in state.nodes.values().filter(|member| member.feature_level < to) {
-        let Member { disk_id, client_address, peer_address, zone, .. } = member.clone();
-        let announce =
-            ControlCommand::AddNode { disk_id, client_address, peer_address, zone, feature_level: to };
-        propose(control, announce).await?;
-    }
-    control
-        .propose_and_refresh(&ControlCommand::RaiseFeatureLevel { to })
-        .await
-        .map_err(|error| error.to_string())?;
-    tracing::warn!(level = to, "the recovery has raised the feature level");
-    Ok(())
 }
 
 pub(super) async fn propose(control: &Control, command: ControlCommand) -> Result<(), String> {
@@ -215,76 +183,41 @@ mod tests {
     use fleetline_hub::named_streams::first_offset;
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
     use fleetline_types::streams::StreamRetention;
-    use fleetline_types::{Gaps, PartitionId};
+    use fleetline_types::{Gaps, LEVEL_MIN, PartitionId};
 
     use super::*;
-    use crate::replicas::LocalReplicas;
-    use crate::replicas::test_kit::{driver_of, start};
+    use crate::replicas::test_kit::{control_at_level, driver_of, start};
 
-    /// Starts a control group at level 3 on node 1. Node 2 is a member too.
-    async fn two_members(hosting: &LocalReplicas) -> Control {
-        let (control, group) = Control::start(driver_of(hosting), hosting).await.unwrap();
-        group.initialize(&[NodeId(1)].into()).await.unwrap();
-        let bootstrap = ControlCommand::Bootstrap {
-            cluster: "c".to_owned(),
-            partitions: 1,
-            replicas: 1,
-            authority_pem: String::new(),
-            authority_key_pem: String::new(),
-        };
-        let add = |disk: &str| ControlCommand::AddNode {
-            disk_id: disk.to_owned(),
-            client_address: String::new(),
-            peer_address: String::new(),
-            zone: String::new(),
-            feature_level: 3,
-        };
-        for command in [bootstrap, add("a"), add("b"), ControlCommand::RaiseFeatureLevel { to: 3 }] {
-            control.propose(&command).await.unwrap();
-        }
-        control
-    }
-
+    /// The hub is at level 3, and rises in the first phase of its start while changes are held back.
     #[tokio::test]
-    async fn a_new_stream_starts_above_lost_offsets_unless_the_level_is_kept() {
-        for (raises_level, level) in [(true, 5), (false, 3)] {
-            let hosting = start(&MemNetwork::new(MemOptions::default()), 1).await.0;
-            let (driver, control) = (driver_of(&hosting), two_members(&hosting).await);
-            let folder = tempfile::tempdir().unwrap();
-            let data = DataDir::open(folder.path(), &RealEntropy).unwrap();
-            let done = Recovered { era: 1, at: String::new(), survivor: 1, lost: vec![2], raises_level };
-            data.write_json(FILE, &done).unwrap();
-            hold_changes(&driver, &data);
-            assert!(control.check_not_held(CATALOG_SETTING).unwrap_err().is_retryable());
-            assert!(control.check_not_held("routing").is_ok());
-            retire_stream_numbers(&driver, &control, &data).await.unwrap();
-            assert!(control.check_not_held(CATALOG_SETTING).is_ok());
-            // A restart doesn't hold the changes again.
-            hold_changes(&driver, &data);
-            assert!(control.check_not_held(CATALOG_SETTING).is_ok());
-            let state = control.view();
-            assert_eq!((state.settings.feature_level, state.nodes.len()), (level, 2));
-            let mut catalog = state.streams();
-            let new = catalog.add("lost", 1, StreamRetention::default()).unwrap();
-            let first = first_offset(&catalog, PartitionId::of_stream(new.number, 0));
-            assert_eq!(first >= Gaps::LOWEST_END, raises_level);
-        }
-    }
-
-    #[test]
-    fn a_recovery_by_an_earlier_release_keeps_the_level() {
-        let done: Recovered = serde_json::from_str(r#"{"era":1,"at":"","survivor":1,"lost":[2]}"#).unwrap();
-        assert!(!done.raises_level);
+    async fn a_new_stream_starts_above_lost_offsets() {
+        let hosting = start(&MemNetwork::new(MemOptions::default()), 1).await.0;
+        let (driver, control) = (driver_of(&hosting), control_at_level(&hosting, 3).await);
+        let folder = tempfile::tempdir().unwrap();
+        let data = DataDir::open(folder.path(), &RealEntropy).unwrap();
+        data.write_json(FILE, &Recovered { era: 1, at: String::new(), survivor: 1, lost: vec![2] }).unwrap();
+        hold_changes(&driver, &data);
+        assert!(control.check_not_held(CATALOG_SETTING).unwrap_err().is_retryable());
+        assert!(control.check_not_held("routing").is_ok());
+        crate::feature_level::raise(&control, LEVEL_MIN).await.unwrap();
+        retire_stream_numbers(&driver, &control, &data).await.unwrap();
+        assert!(control.check_not_held(CATALOG_SETTING).is_ok());
+        // A restart doesn't hold the changes again.
+        hold_changes(&driver, &data);
+        assert!(control.check_not_held(CATALOG_SETTING).is_ok());
+        let mut catalog = control.view().streams();
+        let new = catalog.add("lost", 1, StreamRetention::default()).unwrap();
+        assert!(first_offset(&catalog, PartitionId::of_stream(new.number, 0)) >= Gaps::LOWEST_END);
     }
 
     #[tokio::test]
     async fn a_partition_that_lost_nodes_were_creating_does_not_block_the_recovery() {
         let hosting = start(&MemNetwork::new(MemOptions::default()), 1).await.0;
-        let (driver, control) = (driver_of(&hosting), two_members(&hosting).await);
+        let (driver, control) = (driver_of(&hosting), control_at_level(&hosting, LEVEL_MIN).await);
         let partition = PartitionId(0);
         let place = ControlCommand::SetPlacement { partition, replicas: vec![NodeId(2)], expected_epoch: 0 };
         control.propose(&place).await.unwrap();
-        let done = Recovered { era: 1, at: String::new(), survivor: 1, lost: vec![2], raises_level: false };
+        let done = Recovered { era: 1, at: String::new(), survivor: 1, lost: vec![2] };
         settle(&driver, &control, &done).await.unwrap();
         let state = control.view();
         assert_eq!(state.placements[&partition].replicas, [NodeId(1)]);

@@ -6,7 +6,7 @@ use std::ops::{Range, RangeInclusive};
 use fleetline_devices::after_restore::documents::{self, Offsets};
 use fleetline_partition::Shifts;
 use fleetline_state::{StateError, StateStore};
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 
 use crate::backup::after_restore::document_kinds;
 
@@ -17,8 +17,6 @@ pub(super) struct RecoveredOffsets {
     pub(super) damaged_at: BTreeMap<u32, u64>,
     /// Partitions without a shift keep running on other nodes. Otherwise they are lost.
     pub(super) others_continue: bool,
-    /// The hub's feature level after the recovery.
-    pub(super) level: u32,
 }
 
 impl RecoveredOffsets {
@@ -75,10 +73,6 @@ impl Offsets for Conversion<'_> {
     }
 
     fn loss(&self, partition: u32) -> Option<RangeInclusive<u64>> {
-        // Losses are stored only for the decoders of routes, in a document that earlier releases don't convert.
-        if !Feature::RouteDecoders.is_enabled_at(self.recovered.level) {
-            return None;
-        }
         let next = *self.shifts.loss(partition)?.end();
         let damaged_at = self.recovered.damaged_at.get(&partition);
         Some(damaged_at.map_or(next, |offset| self.shifts.position(partition, *offset))..=next)
@@ -98,7 +92,7 @@ mod tests {
     #[test]
     fn offsets_after_damage_are_not_trusted() {
         let shifts = whole_stream();
-        let recovered = RecoveredOffsets { damaged_at: [(0, 4)].into(), others_continue: true, level: 4 };
+        let recovered = RecoveredOffsets { damaged_at: [(0, 4)].into(), others_continue: true };
         let offsets = Conversion { shifts: &shifts, recovered: &recovered };
         assert_eq!(
             [3, 4, 9, 12, 1007].map(|offset| offsets.position(0, offset)),
@@ -112,15 +106,6 @@ mod tests {
             [shifts.loss(0), offsets.loss(0), offsets.loss(1)],
             [Some(1010..=1010), Some(1004..=1010), None]
         );
-    }
-
-    #[test]
-    fn a_recovery_that_stays_below_level_4_notes_no_loss() {
-        let shifts = whole_stream();
-        for (level, loss) in [(3, None), (4, Some(1010..=1010))] {
-            let recovered = RecoveredOffsets { level, ..RecoveredOffsets::default() };
-            assert_eq!(Conversion { shifts: &shifts, recovered: &recovered }.loss(0), loss);
-        }
     }
 
     #[test]

@@ -193,7 +193,7 @@ impl OnlineRecovery {
         level: u32,
     ) -> Result<(), NodeError> {
         let (storage, clock) = (&self.storage, RealClock::new());
-        let numbers = Renumbering::begin_online(&self.data, &clock, storage, level)?;
+        let numbers = Renumbering::begin_online(&self.data, &clock, storage)?;
         for partition in partitions {
             let replica = Replica::look(storage, GroupId::of_partition(*partition))?;
             replica.remove_unusable(storage).await?;

@@ -65,14 +65,13 @@ pub(super) struct Renumbering<'a, J> {
 
 impl<'a, J: Journal> Renumbering<'a, J> {
     /// Writes the journal with the shifts that the survivors `agreed` on, or continues an existing journal. `others_continue`
-    /// says that the partitions which aren't renumbered keep running on other nodes. `level` is the feature level afterward.
+    /// says that the partitions which aren't renumbered keep running on other nodes.
     pub(super) fn begin(
         journal: &'a J,
         clock: &'a dyn Clock,
         storage: &'a ReplicaStores,
         agreed: Shifts,
         others_continue: bool,
-        level: u32,
     ) -> Result<Renumbering<'a, J>, NodeError> {
         let (shifts, damaged_at, committed) = match journal.read(JOURNAL)? {
             Some(shifts) => (
@@ -91,7 +90,7 @@ impl<'a, J: Journal> Renumbering<'a, J> {
             storage,
             shifts,
             committed,
-            offsets: RecoveredOffsets { damaged_at, others_continue, level },
+            offsets: RecoveredOffsets { damaged_at, others_continue },
             is_online: false,
         })
     }
@@ -101,11 +100,10 @@ impl<'a, J: Journal> Renumbering<'a, J> {
         journal: &'a J,
         clock: &'a dyn Clock,
         storage: &'a ReplicaStores,
-        level: u32,
     ) -> Result<Renumbering<'a, J>, NodeError> {
         Ok(Renumbering {
             is_online: true,
-            ..Renumbering::begin(journal, clock, storage, Shifts::default(), true, level)?
+            ..Renumbering::begin(journal, clock, storage, Shifts::default(), true)?
         })
     }
 
@@ -176,7 +174,7 @@ impl<'a, J: Journal> Renumbering<'a, J> {
                     let moving = if self.is_online {
                         MovingRecords::after_committed(store.as_ref(), partition, committed)?
                     } else {
-                        MovingRecords::find(store.as_ref(), partition, cluster_level, committed)?
+                        MovingRecords::find(store.as_ref(), partition, committed)?
                     };
                     self.shifts.choose(partition, &moving, self.clock.wall().0);
                     applied.push((partition, last));

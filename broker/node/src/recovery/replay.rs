@@ -101,7 +101,7 @@ pub(super) fn preview_partition(
         }
         Replayed::StateLost => return Ok(None),
     }
-    Ok(Some(MovingRecords::find(salvage.store.as_ref(), partition, cluster_level, committed)?))
+    Ok(Some(MovingRecords::find(salvage.store.as_ref(), partition, committed)?))
 }
 
 /// The control state after all readable entries, as far as it can be rebuilt. Changes nothing.

@@ -37,8 +37,6 @@ pub struct TakeOver<'a, J> {
     pub partitions: u32,
     /// The feature level in the control state.
     pub cluster_level: u32,
-    /// The feature level after the recovery.
-    pub level_afterward: u32,
     /// The other nodes are running, and continue the other groups.
     pub others_continue: bool,
 }
@@ -56,10 +54,10 @@ impl<J: Journal> TakeOver<'_, J> {
         known: &BTreeSet<GroupId>,
         plan: Option<&Plan>,
     ) -> Result<(), NodeError> {
-        let TakeOver { node: this, storage, journal, clock, level_afterward, others_continue, .. } = *self;
+        let TakeOver { node: this, storage, journal, clock, others_continue, .. } = *self;
         let (log, now_ms) = (storage.log.as_ref(), clock.wall().0);
         let agreed = plan.map(Plan::shifts).unwrap_or_default();
-        let numbers = Renumbering::begin(journal, clock, storage, agreed, others_continue, level_afterward)?;
+        let numbers = Renumbering::begin(journal, clock, storage, agreed, others_continue)?;
         let mut taken_over = Vec::new();
         let mut given_up = Vec::new();
         let mut decided = BTreeSet::new();

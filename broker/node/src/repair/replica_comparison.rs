@@ -309,7 +309,7 @@ mod tests {
             applied.wait_for(Option::is_some).await.unwrap();
         }
         group.change_voters(&[1, 2, 3].map(NodeId).into()).await.unwrap();
-        leader.follow_level(2).await.unwrap();
+        leader.follow_level(fleetline_types::FEATURE_LEVEL).await.unwrap();
 
         nodes[1].note_differing(partition, true);
         let equal = compares[0].compare(&leader, 1).await;

@@ -4,7 +4,7 @@
 //! the peer responds with its own list as soon as the two differ. So the next poll makes up for a lost response.
 //!
 //! `devices` publishes the result to front ends and services. It only directs requests: a node that doesn't lead refuses
-//! them. A peer of release 0.2.0 refuses the poll, so its partitions have no known leader here.
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_cluster::{ControlState, Placement};
+use fleetline_cluster::{ControlCommand, ControlState, Placement};
 use fleetline_env::memory::MemDisk;
 use fleetline_env::real::RealClock;
 use fleetline_log::memory::MemLog;
@@ -18,6 +18,7 @@ use fleetline_state::memory::MemState;
 use fleetline_types::{NodeId, PartitionId};
 
 use super::LocalReplicas;
+use crate::control_group::Control;
 
 /// The Raft driver of a test node.
 pub(crate) fn driver_of(hosting: &LocalReplicas) -> Arc<Driver> {
@@ -76,4 +77,35 @@ pub(crate) async fn three_voters(network: &MemNetwork) -> (Vec<Arc<LocalReplicas
     }
     groups[1..].iter().for_each(|group| group.may_campaign(false));
     (nodes, groups)
+}
+
+/// Starts the control group of a cluster that has just been created, with this node as its only voter.
+pub(crate) async fn new_control(hosting: &LocalReplicas) -> Control {
+    let (control, group) = Control::start(driver_of(hosting), hosting).await.unwrap();
+    group.initialize(&[NodeId(1)].into()).await.unwrap();
+    let bootstrap = ControlCommand::Bootstrap {
+        cluster: "c".to_owned(),
+        partitions: 1,
+        replicas: 1,
+        authority_pem: String::new(),
+        authority_key_pem: String::new(),
+    };
+    control.propose(&bootstrap).await.unwrap();
+    control
+}
+
+/// Like [`new_control`], and raises it to `level`. Nodes 1 and 2 are members, and have registered with that level.
+pub(crate) async fn control_at_level(hosting: &LocalReplicas, level: u32) -> Control {
+    let control = new_control(hosting).await;
+    let add = |disk: &str| ControlCommand::AddNode {
+        disk_id: disk.to_owned(),
+        client_address: String::new(),
+        peer_address: String::new(),
+        zone: String::new(),
+        feature_level: level,
+    };
+    for command in [add("a"), add("b"), ControlCommand::RaiseFeatureLevel { to: level }] {
+        control.propose(&command).await.unwrap();
+    }
+    control
 }

@@ -1,7 +1,7 @@
 //! Stores the alarms that functions and workflows send to the console's SignalR hub, so that they outlive an open page.
 //!
 //! Each becomes a manual alarm of its device, with the name `console`. The broadcast doesn't depend on that: an alarm without a
-//! registered device, or below feature level 4, reaches only the open pages.
+//! registered device reaches only the open pages.
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::log_limit::LogLimit;

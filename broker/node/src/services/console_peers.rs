@@ -13,7 +13,7 @@ use serde_json::Value;
 /// The last positions of devices. The request is the text [`POSITIONS_REQUEST`].
 const POSITIONS: Method<String, Value> = Method::unnumbered(ServiceId::CONSOLE, Codec::TEXT, Codec::json());
 const POSITIONS_REQUEST: &str = "positions";
-/// The node's report. Releases 0.1.0 and 0.2.0 reject it.
+/// The node's report.
 const NODE_REPORT: Method<(), Value> = Method::new(ServiceId::CONSOLE, 1, Codec::EMPTY, Codec::json());
 /// How long a page waits for the slowest node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@
 //! majority, and the result is applied at least as far as each log of one majority goes. Voters that agree on the voters have
 //! missed no change of them, because that change needs a majority of them too.
 //!
-//! Nodes of release 0.3.0 refuse the call. Not here: when to trim (`maintenance::retention`).
+//! Not here: when to trim (`maintenance::retention`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ struct RetentionReport {
     /// The encoded catalog of named streams.
     #[prost(bytes = "bytes", tag = "6")]
     streams: Bytes,
-    /// The cluster's feature level, which decides whether waiting MQTT messages are copied before a trim.
+    /// The cluster's feature level.
     #[prost(uint32, tag = "7")]
     level: u32,
 }

@@ -4,7 +4,7 @@
 //! <data>/
 //!   node.json        the node's identity and the addresses of its peers
 //!   life.json        the number of starts and other facts about this directory (`incarnation.rs`)
-//!   lives.json       the newest known start of each peer
+//!   lives.json       the newest known start of each peer, from releases 0.2.0 and 0.3.0
 //!   addresses.json   the IP address at which each peer was last reached (`membership/peer_addresses.rs`)
 //!   probation.json   exists until a new hub is used, or a restored hub is resumed (`probation.rs`)
 //!   disk-id          a random id of this directory, created at the first start

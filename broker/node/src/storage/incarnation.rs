@@ -2,19 +2,17 @@
 //!
 //! ```text
 //! life.json    this directory: its starts and those of its peers, whether its log was written, whether it was removed
-//! lives.json   the newest known start of each peer, as releases 0.2.0 and 0.3.0 store it
+//! lives.json   the newest known start of each peer, as releases 0.2.0 and 0.3.0 have stored it
 //! duplicate    exists if another process has run as this node; the node doesn't start until an operator deletes it
 //! ```
 //!
-//! The node reads these files before it opens the log, and counts the start once it holds the log's lock. Release 0.1.0
-//! ignores the files. Releases 0.2.0 and 0.3.0 drop the history of starts from `life.json`, so after an upgrade it begins
-//! again from their last start.
+//! The node reads these files before it opens the log, and counts the start once it holds the log's lock. The `life.json` of
+//! releases 0.2.0 and 0.3.0 has no history of starts, so that history begins from their last start.
 //!
 //! An old copy of a directory lacks entries that the node acknowledged later. It learns that from the starts that its peers
 //! have seen (`starts` in `raft/transport`). The node then restarts as one that has lost entries, and its replicas don't vote
 //! until they are rebuilt (`raft/driver`).
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -39,9 +37,9 @@ const DUPLICATE_FILE: &str = "duplicate";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct History {
-    /// Grows with each start, and is at least the number in `lineage`. An earlier release continues from it.
+    /// Grows with each start.
     pub(crate) starts: u64,
-    /// A random value that identifies this start, in hex.
+    /// The random value that identified the last start without a `lineage`, in hex.
     pub(crate) nonce: String,
     /// The starts of this directory and of its peers. `None` if an earlier release has written the file.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,22 +90,15 @@ impl History {
         let mut life = self.clone();
         if data.read_json::<History>(FILE)?.is_some_and(|stored| stored.era != self.era) {
             life.lineage.iter_mut().for_each(StartHistory::forget_peers);
-            data.write_json(PEERS_FILE, &BTreeMap::<u64, String>::new())?;
-            let marker = data.path(DUPLICATE_FILE);
-            remove_if_present(&marker).map_err(|error| NodeError::data(&marker, error))?;
+            for path in [PEERS_FILE, DUPLICATE_FILE].map(|name| data.path(name)) {
+                remove_if_present(&path).map_err(|error| NodeError::data(&path, error))?;
+            }
         }
         data.write_json(FILE, &life)
     }
 
     fn lineage(&mut self) -> &mut StartHistory {
         self.lineage.get_or_insert_default()
-    }
-
-    /// Copies the newest start to the fields that earlier releases read.
-    fn prepare_rollback(&mut self) {
-        let (number, nonce) = self.lineage().newest();
-        self.nonce = nonce.to_owned();
-        self.starts = self.starts.max(number);
     }
 
     /// The expected contents of the log. Nothing for a node without an identity, which will create a cluster.
@@ -199,7 +190,6 @@ impl HistoryFiles {
         }
         life.lineage().begin(data.disk_id(), entropy.next_u64());
         life.starts += 1;
-        life.prepare_rollback();
         data.write_json(FILE, &life)?;
         Ok(Arc::new(HistoryFiles { data: data.clone(), life: Mutex::new(life) }))
     }
@@ -233,9 +223,6 @@ impl HistoryFiles {
         let mut changed = life.clone();
         change(&mut changed);
         if changed != *life {
-            if changed.lineage().seen() != life.lineage().seen() {
-                self.data.write_json(PEERS_FILE, changed.lineage().seen())?;
-            }
             self.data.write_json(FILE, &changed)?;
             *life = changed;
         }
@@ -288,7 +275,6 @@ impl HistoryFiles {
                 duplicate_text(&self.data)
             }
         };
-        retired.prepare_rollback();
         self.data.write_json(FILE, &retired)?;
         *life = retired;
         Ok(reason)
@@ -326,7 +312,10 @@ impl HistoryFiles {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use fleetline_env::memory::SeededEntropy;
+    use fleetline_raft_transport::starts::meet;
     use fleetline_raft_transport::tcp::Incarnation;
     use fleetline_types::NodeId;
 
@@ -342,22 +331,18 @@ mod tests {
 
     /// Names the start to a peer, and admits a start of that peer.
     fn connect(memory: &HistoryFiles) {
-        let mut connect = |history: &mut StartHistory| {
-            history.announce(NodeId(2)).unwrap();
-            history.admit_by_number(NodeId(2), "e/7/x").unwrap();
-        };
+        let mut peer = StartHistory::default();
+        peer.begin("e", 7);
+        let mut connect =
+            |history: &mut StartHistory| meet((NodeId(1), history), (NodeId(2), &mut peer)).unwrap();
         memory.update(&mut connect).unwrap();
     }
 
-    /// Release 0.3.0 finds what it needs, and its own starts are continued.
     #[test]
-    fn rollbacks_and_upgrades() {
+    fn the_starts_of_release_0_3_0_are_continued() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path(), &SeededEntropy::new(1)).unwrap();
-        let memory = begin(&data, 1);
-        connect(&memory);
-        let life = History::read(&data).unwrap();
-        assert_eq!(Incarnation::parse(&memory.incarnation()).start, Some((life.starts, life.nonce)));
+        data.write_json(PEERS_FILE, &serde_json::json!({ "2": "e/7/x" })).unwrap();
         data.write_json(FILE, &serde_json::json!({ "starts": 5, "nonce": "old" })).unwrap();
         let upgraded = begin(&data, 2);
         assert!(upgraded.incarnation().contains("/6/"));

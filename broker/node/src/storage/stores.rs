@@ -92,7 +92,7 @@ fn open(
     let has_peers = identity.as_ref().is_some_and(|this| this.peers.keys().any(|peer| *peer != this.node));
     let only_copies =
         OnlyCopies { all: !has_peers, groups: only_copies::read(&data.path("state")), accepts_loss };
-    let (log, report) = SegLog::open_with(disk.clone(), clock, options, &only_copies)?;
+    let (log, report) = SegLog::open(disk.clone(), clock, LogOptions { only_copies, ..options })?;
     tracing::info!(segments = report.segments, frames = report.frames, bytes = report.bytes, "log is open");
     if report.torn_bytes > 0 {
         tracing::info!(bytes = report.torn_bytes, "an unfinished last write was cut off");

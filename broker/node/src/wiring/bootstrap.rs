@@ -8,10 +8,12 @@ use fleetline_config::NodeConfig;
 use fleetline_env::Entropy;
 use fleetline_env::real::RealEntropy;
 use fleetline_log::NodeLog;
+use fleetline_native::HubError;
 use fleetline_pki::{Authority, DataCerts, Role};
 use fleetline_types::FEATURE_LEVEL;
 
 use crate::addresses::certificate_hosts;
+use crate::backup::last_backup;
 use crate::control_group::Control;
 use crate::development;
 use crate::error::NodeError;
@@ -67,7 +69,7 @@ pub(super) async fn create_cluster(
     if let Some(command) = control.view().to_expect_replicas(seeded) {
         match control.propose(&command).await {
             // An earlier start of this node has recorded it.
-            Ok(_) | Err(fleetline_native::HubError::Invalid(_)) => {}
+            Ok(_) | Err(HubError::Invalid(_)) => {}
             Err(error) => return Err(failed(&error)),
         }
     }
@@ -81,15 +83,18 @@ pub(super) async fn create_cluster(
     match control.propose(&command).await {
         Ok(_) => {}
         // Another node already leads, so an earlier start of this node has created the cluster.
-        Err(fleetline_native::HubError::Invalid(_)) => return Ok(()),
+        Err(HubError::Invalid(_)) => return Ok(()),
         Err(error) => return Err(failed(&error)),
     }
-    // A new cluster starts at the newest feature level, because it has no earlier release to roll back to.
-    let command = ControlCommand::RaiseFeatureLevel { to: FEATURE_LEVEL };
-    control.propose(&command).await.map_err(|error| failed(&error))?;
-    control
-        .propose(&crate::backup::last_backup::random_origin())
-        .await
-        .map(drop)
-        .map_err(|error| failed(&error))
+    complete_cluster(control).await.map_err(|error| failed(&error))
+}
+
+/// Gives a cluster that has no members yet its origin and its feature level. That is the newest level, because a new cluster has
+/// nothing to migrate and no release to roll back to. The rise comes last, so a start after a crash repeats these steps.
+pub(super) async fn complete_cluster(control: &Control) -> Result<(), HubError> {
+    let rise = ControlCommand::RaiseFeatureLevel { to: FEATURE_LEVEL };
+    for command in last_backup::to_draw_origin(&control.view()).into_iter().chain([rise]) {
+        control.propose(&command).await?;
+    }
+    Ok(())
 }

@@ -32,6 +32,7 @@ pub(super) fn policies() -> BTreeMap<String, Policy> {
         secondary_key: KEY.to_owned(),
         devices: Vec::new(),
         actions: Vec::new(),
+        streams: Vec::new(),
     };
     policies.insert(EMULATOR_POLICY.to_owned(), emulator);
     policies

@@ -207,7 +207,7 @@ impl Frontends {
             // HTTP asks the gate for each request instead.
             let gate = if name.starts_with("http") { Gate::always_open() } else { self.gate.clone() };
             let tls_gate = gate.clone();
-            let accepting = listen::accept_with_rsa(
+            let accepting = listen::accept(
                 self.places.clone(),
                 self.wait_for_rsa.clone(),
                 Listening { hub: hub.clone(), tls, name, handshakes_max: HANDSHAKES_MAX },
@@ -265,7 +265,7 @@ impl Frontends {
         tracing::info!(%address, "listening for MQTT over QUIC (UDP)");
         self.quic = Some(endpoint.clone());
         let (context, gate, settings) = (self.mqtt.clone(), self.gate.clone(), quic.settings);
-        self.listeners.spawn(listen::accept_quic_until(
+        self.listeners.spawn(listen::accept_quic(
             self.places.clone(),
             Listening { hub: hub.clone(), tls: None, name: MQTT_QUIC, handshakes_max: HANDSHAKES_MAX },
             endpoint,

@@ -2,14 +2,15 @@
 //! sets the hub's name, the first placements and the default policies.
 //!
 //! A node registers at every start, because its own copy of the control state may lack its last registration. It is not ready
-//! until it is registered.
+//! until it is registered. After a first phase (`first_phase`) it registers again, because the leader may have announced it meanwhile
+//! with its previous addresses.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use fleetline_access::policy::default_policies;
-use fleetline_cluster::{ControlCommand, ControlReply, ControlState};
+use fleetline_cluster::{ControlCommand, ControlReply, ControlState, upgrade_delay};
 use fleetline_config::NodeConfig;
 use fleetline_env::real::RealEntropy;
 use fleetline_env::{Clock, Entropy};
@@ -17,43 +18,65 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_raft_group::Blocking;
 use fleetline_runtime::retry::Retry;
 use fleetline_settings::definitions::policies::POLICIES;
-use fleetline_types::{FEATURE_LEVEL, Feature, NodeId, PartitionId};
+use fleetline_types::{FEATURE_LEVEL, LEVEL_MIN, NodeId, PartitionId};
 
 use crate::addresses::{client_address, peer_address};
 use crate::control_group::Control;
 use crate::health::readiness::Readiness;
 use crate::hub_name::{self, HubName};
-use crate::membership::membership_check::MembershipCheck;
 use crate::pki::certificates::Certificates;
 use crate::pki::certificates::refresh::authorities_to_adopt;
 use crate::storage::data_dir::{DataDir, Identity};
 use crate::storage::incarnation::HistoryFiles;
 use crate::wiring::client_context::ClientContext;
 use crate::wiring::development_setup;
+use crate::wiring::replication::Replication;
 
 /// The delays between registration attempts.
 const RETRY: Retry = Retry::backoff(Duration::from_millis(20), Duration::from_millis(300));
+/// How long a registration waits for the current control state.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Registers this node with the cluster.
 pub(super) struct Registration {
-    pub(super) config: NodeConfig,
-    pub(super) data: DataDir,
-    pub(super) identity: Identity,
-    pub(super) memory: Arc<HistoryFiles>,
-    pub(super) control: Control,
-    pub(super) cluster: Arc<dyn Cluster>,
-    pub(super) certificates: Arc<Certificates>,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) membership: Arc<MembershipCheck>,
-    pub(super) readiness: Arc<Readiness>,
+    config: NodeConfig,
+    data: DataDir,
+    identity: Identity,
+    memory: Arc<HistoryFiles>,
+    control: Control,
+    certificates: Arc<Certificates>,
+    clock: Arc<dyn Clock>,
+    readiness: Arc<Readiness>,
 }
 
 impl Registration {
+    pub(super) fn of(node: &Replication, readiness: Arc<Readiness>) -> Registration {
+        Registration {
+            config: node.config.clone(),
+            data: node.data.clone(),
+            identity: node.identity.clone(),
+            memory: node.memory.clone(),
+            control: node.control.clone(),
+            certificates: node.certs.clone(),
+            clock: node.clock.clone(),
+            readiness,
+        }
+    }
+
+    /// Retries until the cluster has this node's addresses and feature level.
+    pub(super) async fn run_in_first_phase(self) {
+        let mut retry = RETRY;
+        while let Err(error) = self.register(false).await {
+            tracing::debug!(error, "the node is not registered yet");
+            retry.wait().await;
+        }
+    }
+
     /// Retries until the node is registered, and then keeps the files for local clients up to date.
-    pub(super) async fn run(self, files: ClientContext) {
+    pub(super) async fn run(self, files: ClientContext, cluster: Arc<dyn Cluster>) {
         let (mut retry, mut is_registered, mut has_files) = (RETRY, false, false);
         let written = loop {
-            match self.announce(&files, &mut is_registered).await {
+            match self.announce(&files, cluster.as_ref(), &mut is_registered).await {
                 Ok(written) => break written,
                 Err(error) => tracing::debug!(error, "the node is not registered yet"),
             }
@@ -109,20 +132,19 @@ impl Registration {
     }
 
     /// Returns the version of the settings in the written client files.
-    async fn announce(&self, files: &ClientContext, is_registered: &mut bool) -> Result<u64, String> {
+    async fn announce(
+        &self,
+        files: &ClientContext,
+        cluster: &dyn Cluster,
+        is_registered: &mut bool,
+    ) -> Result<u64, String> {
         let state = self.control.view();
-        let has_state = !state.settings.cluster.is_empty();
-        if has_state {
-            self.note_begun().await?;
-            self.certify(&state).await;
-        }
-        // A leader of an earlier release sends the state only to the registered address, which may be wrong.
+        self.note_begun().await?;
+        self.certify(&state).await;
         if !*is_registered {
-            self.register(&state).await?;
+            let is_founder = self.identity.node_id() == NodeId(1) && state.nodes.is_empty();
+            self.register(is_founder).await?;
             *is_registered = true;
-        }
-        if !has_state {
-            return Err("the control state has not arrived yet".to_owned());
         }
         self.control.refresh().await?;
         self.settle_join().await?;
@@ -132,26 +154,23 @@ impl Registration {
             create_policies(&self.control, &self.config).await?;
         }
         if self.config.development {
-            development_setup::create_resources(self.cluster.as_ref()).await?;
+            development_setup::create_resources(cluster).await?;
         }
         files.write_all().await
     }
 
     /// Tells the control group's leader this node's addresses.
-    async fn register(&self, state: &ControlState) -> Result<(), String> {
+    async fn register(&self, is_founder: bool) -> Result<(), String> {
         let this = self.identity.node_id();
         // For a removed node, the command would create a new member. So the leader must confirm the membership, unless this
-        // node creates the cluster, or the leader may run release 0.1.0 and can't answer.
-        let is_founder = this == NodeId(1) && !state.settings.cluster.is_empty() && state.nodes.is_empty();
-        let mut others = state.nodes.iter().filter(|(node, _)| **node != this);
-        let has_first_release =
-            others.any(|(_, member)| !Feature::FullMesh.is_enabled_at(member.feature_level));
-        match self.membership.is_member().await {
+        // node creates the cluster.
+        match self.readiness.membership.is_member().await {
             Some(true) => {}
             Some(false) => return Err("the cluster has removed this node".to_owned()),
-            None if is_founder || (has_first_release && state.nodes.contains_key(&this)) => {}
+            None if is_founder => {}
             None => return Err("the control group has no leader".to_owned()),
         }
+        self.restart_upgrade_delay().await?;
         let command = ControlCommand::AddNode {
             disk_id: self.data.disk_id().to_owned(),
             client_address: client_address(&self.config),
@@ -163,6 +182,23 @@ impl Registration {
             Ok(ControlReply::Node(node)) if node == this => Ok(()),
             Ok(reply) => Err(format!("the cluster has registered this data directory as {reply:?}")),
             Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Restarts the delay before the next feature level, if this node was rolled back since that delay began.
+    async fn restart_upgrade_delay(&self) -> Result<(), String> {
+        if !(LEVEL_MIN..FEATURE_LEVEL).contains(&self.control.view().settings.feature_level) {
+            return Ok(());
+        }
+        // A node that the log doesn't reach must still be able to register, so it then decides by its own state.
+        drop(tokio::time::timeout(REFRESH_TIMEOUT, self.control.refresh()).await);
+        match upgrade_delay::to_restart(&self.control.view(), self.identity.node_id(), FEATURE_LEVEL) {
+            Some(command) => match self.control.propose(&command).await {
+                // The leader or another node has restarted it.
+                Ok(_) | Err(fleetline_native::HubError::Invalid(_)) => Ok(()),
+                Err(error) => Err(error.to_string()),
+            },
+            None => Ok(()),
         }
     }
 

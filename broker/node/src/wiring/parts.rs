@@ -128,6 +128,7 @@ impl Replication {
             gauges: Arc::new(move || metrics.gauges()),
             services: Default::default(),
             service_metrics: Default::default(),
+            hub_file: Default::default(),
             sizes: Sizes::of(&self.config),
             pool: self.pool.clone(),
             reserve_bytes: self.config.disk_reserve.0,

@@ -13,12 +13,11 @@ use fleetline_types::{GroupId, NodeId, PartitionId};
 use prost::Message;
 
 use crate::devices::{NodeDevices, StatusRequest};
+use crate::health::readiness::Readiness;
 use crate::hub::admin::Admin;
 use crate::hub::forwarding::ForwardingHub;
-use crate::membership::membership_check::MembershipCheck;
 use crate::membership::{advertised_address, peer_contact};
 use crate::peer_operation;
-use crate::placement::node_conditions::NodeConditions;
 use crate::recovery::online::plan;
 use crate::repair::replica_comparison::ReplicaComparison;
 use crate::replicas::LocalReplicas;
@@ -31,8 +30,7 @@ pub(crate) struct PeerCalls {
     forwarding_hub: Weak<ForwardingHub>,
     driver: Weak<Driver>,
     compare: Arc<ReplicaComparison>,
-    membership: Arc<MembershipCheck>,
-    conditions: Arc<NodeConditions>,
+    readiness: Arc<Readiness>,
 }
 
 impl PeerCalls {
@@ -49,8 +47,7 @@ impl PeerCalls {
             forwarding_hub: Arc::downgrade(forwarding_hub),
             driver: Arc::downgrade(driver),
             compare: admin.compare.clone(),
-            membership: admin.readiness.membership.clone(),
-            conditions: admin.readiness.conditions.clone(),
+            readiness: admin.readiness.clone(),
         }
     }
 
@@ -81,12 +78,12 @@ impl PeerCalls {
             peer_operation::READ => forwarding_hub()?.on_read(partition()?, body).await,
             peer_operation::DELETE_RECORDS => forwarding_hub()?.on_delete_records(partition()?, body).await,
             peer_operation::SERVICE => forwarding_hub()?.on_service_call(from, body).await,
-            peer_operation::CONDITION => self.conditions.on_poll(),
+            peer_operation::CONDITION => self.readiness.conditions.on_poll(),
             peer_operation::RENEW_LEASE => self.devices.lease.on_renew(from, body),
             peer_operation::REVOKE => self.devices.lease.on_revoke(from, body).await,
             peer_operation::RETENTION => Ok(self.devices.lease.on_retention_poll()),
-            peer_operation::MEMBER => self.membership.on_call(from).await,
-            peer_operation::GREET => peer_contact::answer(&*driver()?, from, &body).await,
+            peer_operation::MEMBER => self.readiness.membership.on_call(from).await,
+            peer_operation::GREET => peer_contact::answer(&*driver()?, from).await,
             peer_operation::CHECK_ADDRESS => Ok(advertised_address::answer(&*driver()?, from).await),
             peer_operation::DIGEST => self.compare.on_digest(partition()?, body).await,
             peer_operation::DIFFERS => self.compare.on_differs(from, partition()?).await,
@@ -105,6 +102,9 @@ impl PeerService for PeerCalls {
         operation: u32,
         body: Bytes,
     ) -> Result<Bytes, String> {
+        if !is_answered_in_first_phase(operation) {
+            self.readiness.check_serves().map_err(|refusal| refusal.to_string())?;
+        }
         if operation == peer_operation::APPEND {
             return Ok(self.devices.on_append(partition_of(group)?, body).await);
         }
@@ -115,6 +115,12 @@ impl PeerService for PeerCalls {
     fn is_long(&self, operation: u32, body: &Bytes) -> bool {
         is_long(operation, body)
     }
+}
+
+/// Whether a call concerns only the membership, the links between nodes, or the settings. Such a call touches no partition.
+fn is_answered_in_first_phase(operation: u32) -> bool {
+    use peer_operation::{CHECK_ADDRESS, CONDITION, GREET, MEMBER, RENEW_LEASE, RETENTION, REVOKE};
+    matches!(operation, MEMBER | GREET | CHECK_ADDRESS | CONDITION | RENEW_LEASE | REVOKE | RETENTION)
 }
 
 /// Whether a call may wait for a device, for new records, for users' code or for the members of a Kafka group. Such calls must

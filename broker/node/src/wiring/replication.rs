@@ -141,7 +141,6 @@ impl Replication {
         };
         recovery.keep_stopped().await?;
         hosting.start_stored().await?;
-        recovery::finish::before_serving(&driver, &control, &data).await;
         tokio::spawn(only_copies::record(Arc::downgrade(&driver), data.clone()));
         // Only the node that created the cluster has the CA's key in its data directory. If its log has lost entries, the
         // cluster may exist already, and the other nodes restore the log.
@@ -240,12 +239,12 @@ async fn start_driver(
     tcp.era = memory.era();
     tcp.on_refused = cloned_data_dir::listen(memory.clone(), refused_by, failed, tcp.silence.limit);
     evidence.collect(&mut tcp);
-    let (listen, advertised) = (config.peer_listen, peer_address(config));
+    tcp.advertised = Some(peer_address(config));
+    let listen = config.peer_listen;
     let answer_bytes = Sizes::of(config).peer_answers();
     Driver::start(options, async move |handler| {
-        let transport = TcpTransport::start_with_history(tcp, handler, memory);
+        let transport = TcpTransport::start(tcp, handler, memory);
         let transport = transport.map_err(|error| NodeError::listen(format!("{listen} (peers)"), error))?;
-        transport.advertise(advertised);
         transport.raise_answer_limit(answer_bytes);
         if tokio::runtime::Handle::current().metrics().num_workers() < THREADS_FOR_TWO_LANES {
             transport.use_one_append_lane();

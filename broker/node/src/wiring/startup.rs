@@ -3,8 +3,9 @@
 //! 1. `replication`: the data directory, the log (which takes the lock), the state, certificates, peer connections, the
 //!    control group and the stored partitions
 //! 2. `parts`: the request handlers
-//! 3. the services and the front ends
-//! 4. `tasks`: the background tasks
+//! 3. `first_phase`: only if this node hasn't applied the rise to the lowest supported feature level, the wait for that
+//! 4. the services and the front ends
+//! 5. `tasks`: the background tasks
 
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use fleetline_native_frontend::{QuicFront, QuicOptions};
 use fleetline_outbound::AddressRule;
 use fleetline_pki::{Authority, ClientAuth};
 use fleetline_telemetry::Metrics;
+use tokio::task::JoinSet;
 
 use crate::development;
 use crate::error::NodeError;
@@ -31,6 +33,7 @@ use crate::membership::live_members::LiveMembers;
 use crate::membership::seeds::ClusterKey;
 use crate::memory::sizes::Sizes;
 use crate::node::Node;
+use crate::recovery;
 use crate::services::{Kinds, NodeServices, ServiceParts};
 use crate::storage::ca_export;
 use crate::storage::data_dir::FrontPorts;
@@ -42,10 +45,12 @@ use crate::wiring::listeners::{Listeners, proxies};
 use crate::wiring::mqtt_quic::MqttQuic;
 use crate::wiring::peer_calls::PeerCalls;
 use crate::wiring::replication::Replication;
-use crate::wiring::tasks;
+use crate::wiring::{first_phase, tasks};
 
 impl Node {
-    /// Starts a node from its data directory. An empty directory becomes a new cluster of one node.
+    /// Starts a node from its data directory. An empty directory becomes a new cluster of one node. Doesn't return while
+    /// the node lacks the control state or its hub is below the lowest supported feature level. Dropping the future is as safe as a
+    /// crash.
     ///
     /// # Errors
     /// If a file can't be read, or a store or port can't be opened.
@@ -73,9 +78,6 @@ impl Node {
         let address_rule = address_rule(&config)?;
         let node = Replication::start(config, authority).await?;
         let Replication { config, data, certs, driver, .. } = &node;
-        if config.development {
-            development_setup::create_signalr_keys(&node.control).await?;
-        }
         let connections = Connections::new(rand::random());
         let hub = node.hub(connections.clone(), metrics.clone())?;
         let devices = node.devices(connections.clone(), hub.admin.audit.clone(), address_rule);
@@ -83,9 +85,20 @@ impl Node {
         hub.admin.services.get_or_init(|| Arc::<ForwardingHub>::downgrade(&forwarding_hub));
         let peer_calls = PeerCalls::new(driver, &node.hosting, &hub.admin, &devices, &forwarding_hub);
         driver.set_service(Arc::new(peer_calls));
+        let given = Arc::<ReadTotals>::default();
+        let mut early = None;
+        if hub.admin.readiness.is_in_first_phase() {
+            let basics = early.insert(Basics::start(&node, &hub, &given, &metrics).await?);
+            first_phase::run(&node, &hub.admin.readiness, &mut basics.tasks).await?;
+        }
+        recovery::finish::before_serving(driver, &node.control, data).await;
+        if config.development {
+            development_setup::create_signalr_keys(&node.control).await?;
+        }
+        // The services must not see the settings from before the first phase.
+        devices.read_settings();
         let scratch = data.path("functions");
         let kinds = Kinds::find(config, &scratch).await;
-        let given = Arc::<ReadTotals>::default();
         let doors = Listeners::open(config)?;
         let ports = doors.ports();
         let public_ports = ports.public(config);
@@ -134,14 +147,23 @@ impl Node {
             mounts,
             topics: services.topics(),
             registrar: services.registrar(),
-            gate: gate.clone(),
+            gate,
         };
         let (frontends, http) = Frontends::start(doors, parts)?;
-        let readers = Arc::new(CountingHub { hub: hub.clone(), given });
-        let front = start_native_frontend(&node, Arc::new(GatedHub { inner: readers, gate }))?;
-        let ops = start_ops(config, hub.clone(), metrics).await?;
-        let mut tasks =
-            tasks::start(&node, &hub, forwarding_hub.clone(), services.topics(), ports, ops.local_addr());
+        let Basics { front, ops, mut tasks } = match early {
+            Some(basics) => basics,
+            None => Basics::start(&node, &hub, &given, &metrics).await?,
+        };
+        let topics = services.topics();
+        tasks::start_serving(
+            &node,
+            &hub,
+            forwarding_hub.clone(),
+            topics,
+            ports,
+            ops.local_addr(),
+            &mut tasks,
+        );
         devices.start(&mut tasks);
         services.start(&mut tasks);
         if let Some(task) = worker_trust {
@@ -161,6 +183,7 @@ impl Node {
             control,
             history: memory,
             readiness,
+            health: hub.admin.health.clone(),
             tasks,
             frontends,
             http,
@@ -172,6 +195,28 @@ impl Node {
             failed,
             stop_spread,
         })
+    }
+}
+
+/// The parts that also run in the first phase. Nodes that have moved find each other through the native front end.
+struct Basics {
+    front: QuicFront,
+    ops: OpsServer,
+    tasks: JoinSet<()>,
+}
+
+impl Basics {
+    async fn start(
+        node: &Replication,
+        hub: &Arc<NodeHub>,
+        given: &Arc<ReadTotals>,
+        metrics: &Metrics,
+    ) -> Result<Basics, NodeError> {
+        let inner = Arc::new(CountingHub { hub: hub.clone(), given: given.clone() });
+        let front =
+            start_native_frontend(node, Arc::new(GatedHub { inner, gate: node.two_hubs.gate.clone() }))?;
+        let ops = start_ops(&node.config, hub.clone(), metrics.clone()).await?;
+        Ok(Basics { front, ops, tasks: tasks::start_basic(node, hub) })
     }
 }
 
@@ -207,7 +252,7 @@ fn start_native_frontend(node: &Replication, hub: Arc<GatedHub>) -> Result<QuicF
     let reset_secret = data.reset_secret(&RealEntropy)?;
     let options =
         QuicOptions { listen: config.listen, tls, reset_secret, limits: Sizes::of(config).native() };
-    QuicFront::start_with(options, hub, rights.clone(), Some(forwarding))
+    QuicFront::start(options, hub, rights.clone(), Some(forwarding))
         .map_err(|error| NodeError::listen(format!("{} (clients)", config.listen), error))
 }
 

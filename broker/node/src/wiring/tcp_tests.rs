@@ -9,6 +9,7 @@ use fleetline_log::memory::MemLog;
 use fleetline_pki::{Authority, Role};
 use fleetline_raft_driver::{CallError, Driver, DriverOptions, PeerService};
 use fleetline_raft_group::GroupConfig;
+use fleetline_raft_transport::starts::StartHistory;
 use fleetline_raft_transport::tcp::{Identify, Listen, TcpOptions, TcpTransport};
 use fleetline_raft_transport::{Lane, PeerAddress, PeerTransport};
 use fleetline_state::memory::MemState;
@@ -35,8 +36,18 @@ async fn start(authority: &Authority, node: NodeId, peer: NodeId) -> (Arc<Driver
     let tls = authority.issue(&Role::Node(node), &[]).unwrap();
     let (server, client) = (tls.peer_server().unwrap(), tls.peer_client().unwrap());
     let identify: Identify = Arc::new(move |_| Some(peer));
-    let mut tcp =
-        TcpOptions::new(node, authority.cluster(), "disk", Listen::Bound(listener), server, client, identify);
+    let mut history = StartHistory::default();
+    history.begin("disk", node.0);
+    let incarnation = history.incarnation().to_string();
+    let mut tcp = TcpOptions::new(
+        node,
+        authority.cluster(),
+        incarnation,
+        Listen::Bound(listener),
+        server,
+        client,
+        identify,
+    );
     tcp.connect_timeout = TIMEOUT;
     tcp.handshake_timeout = TIMEOUT;
     let frame_bytes = tcp.frame_bytes_max;
@@ -47,7 +58,8 @@ async fn start(authority: &Authority, node: NodeId, peer: NodeId) -> (Arc<Driver
         store: Arc::new(MemState::new()),
     };
     let connect = async move |handler| {
-        TcpTransport::start(tcp, handler).map(|transport| transport as Arc<dyn PeerTransport>)
+        TcpTransport::start(tcp, handler, Arc::new(parking_lot::Mutex::new(history)))
+            .map(|transport| transport as Arc<dyn PeerTransport>)
     };
     (Driver::start(options, connect).await.unwrap(), address, frame_bytes)
 }

@@ -3,7 +3,6 @@
 use fleetline_backup::{Nodes, Refusal, Throttle};
 use fleetline_client::model::{ArchivePiece, ArchiveRequest, Metadata, NodeInfo, Report};
 use fleetline_client::{Admin, ClientError, HubError};
-use fleetline_types::Feature;
 use fleetline_types::streams::NamedStream;
 
 /// Nodes that are asked over the network.
@@ -37,19 +36,11 @@ impl Nodes for Cluster<'_> {
     }
 
     async fn origin(&self) -> Result<Option<String>, Refusal> {
-        // Below that level the hub has no origin, and its nodes may not support the request.
-        if !Feature::HubOrigin.is_enabled_at(self.metadata().await?.release.level) {
-            return Ok(Some(String::new()));
-        }
         let text = self.admin.report(Report::Origin).await.map_err(refusal)?;
         serde_json::from_str(&text).map_err(|error| Refusal::Failed(format!("the hub's origin: {error}")))
     }
 
     async fn time_ms(&self) -> Result<Option<u64>, Refusal> {
-        // The report was introduced together with the origin, and its time only after release 0.3.0.
-        if !Feature::HubOrigin.is_enabled_at(self.metadata().await?.release.level) {
-            return Ok(None);
-        }
         let text = self.admin.report(Report::Readiness).await.map_err(refusal)?;
         let report: serde_json::Value = serde_json::from_str(&text)
             .map_err(|error| Refusal::Failed(format!("the hub's time: {error}")))?;

@@ -143,7 +143,7 @@ fn a_hub_is_recognized_by_its_id() {
     assert_eq!([at(&own_address), at(&other_address)], [Outcome::Done, Outcome::Refused]);
     assert_eq!(at(other_address.trim_start_matches("127.0.0.1")), Outcome::Refused);
 
-    // Like the HTTPS port of release 0.4.0, the MQTT port has the cluster's certificate and reports no ID.
+    // The MQTT port has the cluster's certificate and reports no ID.
     assert_eq!([at(&own.address("mqtt")), at(&other.address("mqtt"))], [Outcome::Done, Outcome::Refused]);
 
     // Operators need the context most when the address is down, frozen or no hub.

@@ -22,8 +22,8 @@ struct Greetings(Arc<Driver>);
 
 #[async_trait]
 impl PeerService for Greetings {
-    async fn on_call(&self, from: NodeId, _: GroupId, _: u32, body: Bytes) -> Result<Bytes, String> {
-        peer_contact::answer(&self.0, from, &body).await
+    async fn on_call(&self, from: NodeId, _: GroupId, _: u32, _: Bytes) -> Result<Bytes, String> {
+        peer_contact::answer(&self.0, from).await
     }
 }
 

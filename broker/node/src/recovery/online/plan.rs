@@ -14,7 +14,7 @@ use fleetline_cluster::{ControlCommand, ControlState, Placement};
 use fleetline_hub::stream::HubError;
 use fleetline_raft_driver::Driver;
 use fleetline_raft_transport::Lane;
-use fleetline_types::{Feature, GroupId, NodeId, PartitionId};
+use fleetline_types::{GroupId, NodeId, PartitionId};
 use futures::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -221,9 +221,6 @@ impl RecoveryPlanner<'_> {
     async fn plan(&self) -> Result<Plan, HubError> {
         self.control.refresh().await.map_err(not_fresh)?;
         let state = self.control.view();
-        if !Feature::PartitionRecovery.is_enabled_at(state.settings.feature_level) {
-            return Err(HubError::Invalid("a recovery while the hub runs needs feature level 5".to_owned()));
-        }
         let given_up = RecoveryRecord::of(&state, self.era).unwrap_or_default().lost;
         let mut probed = ControlState::clone(&state);
         probed.nodes.retain(|node, _| !given_up.contains(&node.0));

@@ -130,7 +130,7 @@ fn write(data: &DataDir, storage: &Storage) {
         first_retained: LogIndex(2),
         membership: Bytes::new(),
     };
-    storage.snapshots.write_state(&meta, &mut *storage.store.snapshot(G).unwrap()).unwrap();
+    storage.snapshots.begin(&meta).unwrap().write(0, SECRET.as_bytes()).unwrap();
 }
 
 fn check(data: &DataDir, storage: &Storage) {
@@ -149,7 +149,7 @@ fn check(data: &DataDir, storage: &Storage) {
         (&entries[0].payload.head[..], &entries[1].payload.body[..]),
         (SECRET.as_bytes(), SECRET.as_bytes())
     );
-    assert!(storage.snapshots.state(G).unwrap().is_some());
+    assert_eq!(storage.snapshots.staged_bytes(G), SECRET.len() as u64);
     let pair = Some((pem("CERTIFICATE"), pem("PRIVATE KEY")));
     assert_eq!(data.certs().load_pair("node.pem").unwrap(), pair);
 }
