@@ -15,8 +15,7 @@ pub const MQTT_AUTH_SERVICE: Setting<AuthServiceSetting> = Setting::new(
     AuthServiceSetting::SCHEMA,
 )
 .with_remarks(
-    "The hub calls the service for user names that are not stored MQTT clients. Responses have the format of EMQX 5. \
-    ",
+    "The hub calls the service for user names that are not stored MQTT clients. Responses have the format of EMQX 5.",
 )
 .with_example(
     r#"{
