@@ -227,7 +227,9 @@ async fn lanes_keep_the_order_of_each_device_and_repeat_nothing() {
     }
     until(async || world.status("out").await["failures"].as_u64() >= Some(3)).await;
     mock.accept_all();
-    until(async || world.status("out").await["backlog"] == 0).await;
+    // The messages of the failing device wait apart, and are no part of the backlog.
+    until(async || world.status("out").await["backlog"] == 0 && parked(&world).await.is_empty()).await;
+    until(async || mock.received().len() >= 200).await;
     let mut received = mock.received();
     assert!(!received.is_sorted_by_key(|body| body[3..].to_owned()), "the lanes ran at different speeds");
     // This sort is stable, so it keeps the order in which each device's messages arrived.

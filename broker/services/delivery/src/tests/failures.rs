@@ -9,13 +9,21 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 #[tokio::test(start_paused = true)]
 async fn an_outage_keeps_the_backlog_in_the_log() {
-    let (world, mock) = start(one_by_one(), 4);
+    // One partition repeats its message once a minute. Without an order, the other senders are tried too, once per token.
+    check_outage(true, 9..=11).await;
+    check_outage(false, 12..=600).await;
+}
+
+/// `expected_calls` are those of ten minutes.
+async fn check_outage(is_ordered: bool, expected_calls: std::ops::RangeInclusive<usize>) {
+    let (world, mock) = start(Limits { is_ordered, ..one_by_one() }, 4);
     mock.fail_on("", Failure::endpoint("connection refused"));
     (0..40).for_each(|number| send(&world.hub, &format!("d{number}"), &format!("{number:02}")));
     sleep(Duration::from_secs(300)).await;
     let calls = mock.calls();
     sleep(Duration::from_secs(600)).await;
-    assert!((9..=11).contains(&(mock.calls() - calls)), "one partition probes once a minute");
+    let calls = mock.calls() - calls;
+    assert!(expected_calls.contains(&calls), "{calls} calls");
     let status = world.status("out").await;
     assert_eq!((&status["health"], &status["backlog"]), (&json!("unhealthy"), &json!(40)), "{status}");
     assert_eq!(
@@ -25,7 +33,7 @@ async fn an_outage_keeps_the_backlog_in_the_log() {
     assert!(parked(&world).await.is_empty());
 
     mock.accept_all();
-    until(async || world.status("out").await["backlog"] == 0).await;
+    until(async || world.status("out").await["backlog"] == 0 && mock.received().len() >= 40).await;
     let mut received = mock.received();
     received.sort();
     assert_eq!(received, (0..40).map(|number| format!("{number:02}")).collect::<Vec<_>>());
@@ -51,6 +59,8 @@ async fn retry_after_is_honored_until_an_operator_resumes() {
 async fn a_refused_message_is_parked_before_later_messages_are_delivered() {
     let (world, mock) = start(Limits::default(), 1);
     mock.fail_on("bad", Failure::refused("violates a constraint"));
+    // The follower stores its own documents first.
+    sleep(Duration::from_secs(1)).await;
     let parking = world.hub.asks.hold(Fate::lost());
     send_all(&world.hub, "d", &["1", "2", "3", "bad", "5", "6", "7"]);
     until(async || !world.hub.asks.is_scripted()).await;
@@ -107,8 +117,21 @@ async fn after_retention_only_a_small_dead_letter_can_be_resent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn too_many_parked_messages_stop_the_follower() {
+async fn a_sender_with_too_many_dead_letters_stops_no_other_sender() {
     let (world, mock) = start(Limits::default(), 1);
+    world.configure(routing(json!({ "each": "$body.all", "select": "$item AS v" })));
+    mock.fail_on("0", Failure::refused_at(0, "400"));
+    send(&world.hub, "d", &json!({ "all": vec![0; SENDER_QUOTA] }).to_string());
+    send(&world.hub, "d", r#"{"all":[0]}"#);
+    until(async || world.status("out").await["deadLetters"].as_u64() >= Some(SENDER_QUOTA as u64)).await;
+    send(&world.hub, "other", r#"{"all":[1]}"#);
+    mock.expect(&[r#"{"v":1}"#]).await;
+    assert_eq!(world.status("out").await["dropped"], 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn too_many_parked_messages_stop_an_ordered_endpoint() {
+    let (world, mock) = start(Limits { is_ordered: true, ..Limits::default() }, 1);
     world.configure(routing(json!({ "each": "$body.all", "select": "$item AS v" })));
     mock.fail_on("0", Failure::refused_at(0, "400"));
     send(&world.hub, "d", &json!({ "all": vec![0; SENDER_QUOTA] }).to_string());

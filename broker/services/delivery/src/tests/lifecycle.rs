@@ -115,7 +115,7 @@ async fn a_deleted_endpoint_leaves_nothing_behind() {
         json!({ "routes": [{ "name": "r", "endpointNames": names }], "endpoints": endpoints })
     };
     let documents = || {
-        let rows = world.hub.devices(PartitionId(0)).documents("route/", "", 100).unwrap();
+        let rows = world.hub.devices(PartitionId(0)).documents("route/parked/", "", 100).unwrap();
         rows.iter().map(|(name, _)| name.split('/').nth(2).unwrap().to_owned()).collect::<Vec<_>>()
     };
     world.configure(setting(&["out", "out-2", "out3"]));
@@ -133,7 +133,8 @@ async fn a_deleted_endpoint_leaves_nothing_behind() {
     world.configure(setting(&["out-2", "out3"]));
     until(async || documents() == ["out-2", "out-2", "out3", "out3"]).await;
     world.configure(json!({}));
-    until(async || documents().is_empty() && world.groups(0).await.is_empty()).await;
+    let has_documents = || !world.hub.devices(PartitionId(0)).documents("route", "", 1).unwrap().is_empty();
+    until(async || !has_documents() && world.groups(0).await.is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]

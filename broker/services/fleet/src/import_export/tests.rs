@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_devices::DeviceKey;
 use fleetline_iothub::limits::IMPORT_PIECE_LINES_MAX;
+use fleetline_iothub::model::{format_etag, parse_etag};
 use fleetline_twins::Section;
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -141,7 +142,7 @@ async fn an_export_imports_into_another_hub_without_a_difference() {
     assert_eq!(import(&second, &file(&exported)).await["errors"], json!([]));
     // The import updates the system modules, which their device has created.
     for line in exported.iter_mut().filter(|line| line["managedBy"] == "iotEdge") {
-        line["eTag"] = json!("Mg==");
+        line["eTag"] = json!(format_etag(parse_etag(line["eTag"].as_str().unwrap()).unwrap() + 1));
     }
     assert_eq!(export(&second).await, exported);
 }
@@ -184,23 +185,30 @@ async fn a_policy_that_may_not_change_twins_cannot_import() {
 #[tokio::test(start_paused = true)]
 async fn each_mode_has_its_condition() {
     let world = World::new(1, 3);
-    let line = |id: &str, mode: &str, tag: u32| json!({"id": id, "importMode": mode, "eTag": "MQ==", "tags": {"t": tag}});
+    let line = |id: &str, mode: &str, etag: u64, tag: u32| json!({"id": id, "importMode": mode, "eTag": format_etag(etag), "tags": {"t": tag}});
     let lines = [
-        line("a", "create", 1),
-        line("a", "create", 2),
-        line("b", "update", 3),
-        line("b", "createOrUpdateIfMatchETag", 4),
-        line("b", "createOrUpdateIfMatchETag", 5),
-        line("b", "createOrUpdateIfMatchETag", 6),
-        line("c", "delete", 7),
-        line("c", "createOrUpdate", 8),
-        line("c", "updateTwin", 9),
-        line("c", "deleteIfMatchETag", 10),
+        line("a", "create", 1, 1),
+        line("a", "create", 1, 2),
+        line("b", "update", 1, 3),
+        line("b", "createOrUpdateIfMatchETag", 1, 4),
+        line("c", "delete", 1, 7),
+        line("c", "createOrUpdate", 1, 8),
     ];
     let outcome = import(&world, &file(&lines)).await;
-    assert_eq!([&outcome["created"], &outcome["updated"], &outcome["deleted"]], [3, 2, 1]);
-    assert_eq!(lines_of(&outcome["errors"]), [2, 3, 6]);
-    assert_eq!(lines_of(&outcome["skipped"]), [7]);
+    assert_eq!([&outcome["created"], &outcome["updated"], &outcome["deleted"]], [3, 0, 0]);
+    assert_eq!(lines_of(&outcome["errors"]), [2, 3]);
+    assert_eq!(lines_of(&outcome["skipped"]), [5]);
+
+    let (b, c) = (world.twin("b").await.device.etag, world.twin("c").await.device.etag);
+    let lines = [
+        line("b", "createOrUpdateIfMatchETag", b, 5),
+        line("b", "createOrUpdateIfMatchETag", b, 6),
+        line("c", "updateTwin", c, 9),
+        line("c", "deleteIfMatchETag", c, 10),
+    ];
+    let outcome = import(&world, &file(&lines)).await;
+    assert_eq!([&outcome["created"], &outcome["updated"], &outcome["deleted"]], [0, 2, 1]);
+    assert_eq!(lines_of(&outcome["errors"]), [2]);
     assert_eq!(world.twin("a").await.twin.tags, r#"{"t":1}"#);
     assert_eq!(world.twin("b").await.twin.tags, r#"{"t":5}"#);
 }
@@ -324,7 +332,10 @@ async fn a_new_leader_continues_an_import_and_applies_no_line_twice() {
     container.is_released.send_replace(true);
     let job = ended(&world, 2, &path).await;
     assert_eq!(job["status"], "completed", "{job}");
-    assert_eq!([world.twin("first").await.device.etag, world.twin("second").await.device.etag], [1, 1]);
+    for id in ["first", "second"] {
+        let device = world.twin(id).await.device;
+        assert_eq!(device.etag, device.created_ms * 1000, "{id} has the ETag of its creation");
+    }
     assert!(job["importResult"]["notes"].to_string().contains("while a leader changed"), "{job}");
 }
 

@@ -244,25 +244,26 @@ async fn a_device_is_called_after_its_start_and_within_a_short_wake() {
 
 #[tokio::test(start_paused = true)]
 async fn neither_a_job_nor_its_retry_reaches_a_replacement() {
-    for has_generation in [false, true] {
-        let world = waiting_job(json!({})).await;
-        if !has_generation {
-            // Release 0.4.0 stored results in this form.
-            let (number, key) = (number_of(&world, "j").await, DeviceKey::device("d0"));
-            let note = NoteResult::new(number, key.clone(), None, job_state::WAITING);
-            world.hub.apply_to(&key, Op::NoteResult(note));
-        }
-        answer(&world, 2, "");
-        replace(&world, "d0").await;
-        connect_for_methods(&world.hub, "d0");
-        assert_eq!(counts(&reaches(&world, "j", "completed").await), [1, 0, 1, 0]);
-        let failed = result(&world, "j", "d0").await;
-        assert_eq!(failed.error_code, ErrorCode::DeviceNotFound.number());
-        assert_eq!(failed.generation.is_empty(), !has_generation);
-        put(&world, "again", method_job(json!({ "queryCondition": null, "retryOf": "j" }))).await;
-        assert_eq!(counts(&reaches(&world, "again", "completed").await), [0; 4]);
-        assert_eq!(called(&world), [""; 0]);
+    let world = waiting_job(json!({})).await;
+    // Release 0.4.0 stored results without a generation.
+    world.put_device("old", json!({ "site": "a" })).await;
+    let (number, key) = (number_of(&world, "j").await, DeviceKey::device("old"));
+    world.hub.apply_to(&key, Op::NoteResult(NoteResult::new(number, key.clone(), None, job_state::WAITING)));
+    sleep(Duration::from_secs(1)).await;
+    answer(&world, 2, "");
+    for device in ["d0", "old"] {
+        replace(&world, device).await;
+        connect_for_methods(&world.hub, device);
     }
+    assert_eq!(counts(&reaches(&world, "j", "completed").await), [2, 0, 2, 0]);
+    for device in ["d0", "old"] {
+        let failed = result(&world, "j", device).await;
+        assert_eq!(failed.error_code, ErrorCode::DeviceNotFound.number());
+        assert_eq!(failed.generation.is_empty(), device == "old");
+    }
+    put(&world, "again", method_job(json!({ "queryCondition": null, "retryOf": "j" }))).await;
+    assert_eq!(counts(&reaches(&world, "again", "completed").await), [0; 4]);
+    assert_eq!(called(&world), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]

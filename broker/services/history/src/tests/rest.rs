@@ -316,7 +316,7 @@ async fn a_policy_sees_only_its_devices_and_twins_only_with_that_permission() {
     }
     let target = "/hub/devices/a/history?kind=events";
     let without_twins = node.get_as("events", target).await;
-    assert_eq!(without_twins.json()["kinds"], json!(["connection", "lifecycle", "alarm"]));
+    assert_eq!(without_twins.json()["kinds"], json!(["connection", "lifecycle", "alarm", "command"]));
     assert_eq!(without_twins.column("body"), json!([""]));
     let redacted = node.get_as("viewer", target).await.text;
     assert!(redacted.contains("someone") && !redacted.contains("hidden"), "{redacted}");

@@ -73,7 +73,7 @@ async fn an_individual_enrollment_takes_either_certificate() {
     let row = world.identity("pump").unwrap().device;
     assert_eq!(
         (row.etag, &json!(row.spec.auth.primary_thumbprint)),
-        (1, &primary["info"]["sha256Thumbprint"])
+        (row.created_ms * 1000, &primary["info"]["sha256Thumbprint"])
     );
     assert!(
         world

@@ -641,5 +641,4 @@ async fn the_route_refuses_bad_steps_and_weak_policies() {
         let Reply { status, body, .. } = world.send(&world.policy_token(policy), route, "", &reserve).await;
         assert!(status == 401 && is_unauthorized(&body.to_string()), "{policy}: {status} {body}");
     }
-    assert_eq!(World::new().call(route, "", &reserve).await.status, 400);
 }

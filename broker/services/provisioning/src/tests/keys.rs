@@ -152,7 +152,8 @@ async fn a_lost_answer_makes_one_identity() {
     for (id, fate) in [("a", Fate::unheard()), ("b", Fate::lost()), ("C", Fate::unheard())] {
         world.hub.asks.next(fate);
         let operation = world.register(&world.device(id, &derived(KEY, id))).await.unwrap();
-        assert_eq!(world.identity(id).unwrap().device.etag, 1);
+        let device = world.identity(id).unwrap().device;
+        assert_eq!(device.etag, device.created_ms * 1000, "{id} has the ETag of its creation");
         assert_eq!(
             world.ok(&format!("GET /registrations/{id}"), &Value::Null).await,
             json!(operation.registration_state)

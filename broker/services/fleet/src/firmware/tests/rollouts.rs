@@ -282,9 +282,10 @@ async fn the_newest_rollout_wins_and_no_device_goes_back_by_itself() {
     cluster.call("POST /hub/rollouts/new/stop").await;
     cluster.call("DELETE /hub/rollouts/new").await;
     pass_minutes(2).await;
+    // The device d0 runs the old update, and ignores that offer unless it is reset.
     assert_eq!(
         ["d0", "d1", "d2"].map(|device| cluster.offer(device)["id"].as_u64()),
-        [None, None, Some(old)]
+        [Some(old), None, Some(old)]
     );
     assert!(cluster.start("new", json!({})).await > new, "an ID is not used again");
 }
