@@ -19,13 +19,12 @@ use fleetline_kafka::{
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
 };
 use fleetline_settings::definitions::kafka::KAFKA;
-use fleetline_types::Feature;
 
 use crate::client::Client;
 use crate::errors::Refusal;
 use crate::known_configs::{
     CLEANUP_POLICY, CONFIGS, CREATE_TIME, LOG_APPEND_TIME, MESSAGE_BYTES_DEFAULT, RETENTION_BYTES,
-    RETENTION_MS, RecordRules, TIMESTAMP_TYPE, Values, values_of,
+    RETENTION_MS, TIMESTAMP_TYPE, Values, values_of,
 };
 use crate::topic_admin::{audited, authorize, reported, require_named};
 use crate::topics::{self, Content, Topic};
@@ -63,31 +62,12 @@ impl HubDefaults {
 }
 
 /// The retention and the other configs of a new topic.
-pub(crate) fn of_new_topic(
-    client: Client<'_>,
-    entries: &[ConfigEntry],
-) -> Result<(StreamRetention, StreamConfigs), StreamError> {
+pub(crate) fn of_new_topic(entries: &[ConfigEntry]) -> Result<(StreamRetention, StreamConfigs), StreamError> {
     let (mut retention, mut configs) = (StreamRetention::default(), StreamConfigs::new());
     for entry in entries {
         set(&mut retention, &mut configs, &entry.name, entry.value.as_deref())?;
     }
-    fit_to_level(client, &mut configs)?;
     Ok((retention, configs))
-}
-
-/// Below feature level 4, the catalog can't store configs. A topic with the policy `compact` then keeps all records.
-fn fit_to_level(client: Client<'_>, configs: &mut StreamConfigs) -> Result<(), StreamError> {
-    let needed = Feature::KafkaExtensions.level();
-    if client.front.devices.supports(Feature::KafkaExtensions) {
-        return Ok(());
-    }
-    if !RecordRules::of(Some(&*configs)).keeps_time {
-        let text =
-            format!("{LOG_APPEND_TIME} needs feature level {needed}: run `fleetline cluster upgrade finish`");
-        return Err(StreamError::InvalidConfig(text));
-    }
-    configs.clear();
-    Ok(())
 }
 
 /// Sets one config, or resets it if there is no value.
@@ -367,7 +347,7 @@ impl Change {
         self.check_topic(client)?;
         let mut catalog = StreamCatalog::clone(&client.front.hub.streams());
         named_streams::configure_in(&mut catalog, &self.name, |retention, configs| {
-            self.edit(client, retention, configs)
+            self.edit(retention, configs)
         })
         .map_err(ChangeError::Stream)?;
         Ok(())
@@ -375,9 +355,8 @@ impl Change {
 
     async fn store(&self, client: Client<'_>) -> Result<(), Refusal> {
         self.check_topic(client)?;
-        let edit = |retention: &mut StreamRetention, configs: &mut StreamConfigs| {
-            self.edit(client, retention, configs)
-        };
+        let edit =
+            |retention: &mut StreamRetention, configs: &mut StreamConfigs| self.edit(retention, configs);
         named_streams::configure(client.front.cluster.as_ref(), &self.name, edit).await?;
         Ok(())
     }
@@ -387,12 +366,7 @@ impl Change {
         require_named(client, &self.name)
     }
 
-    fn edit(
-        &self,
-        client: Client<'_>,
-        retention: &mut StreamRetention,
-        configs: &mut StreamConfigs,
-    ) -> Result<(), StreamError> {
+    fn edit(&self, retention: &mut StreamRetention, configs: &mut StreamConfigs) -> Result<(), StreamError> {
         let keeps_every_record = retention.keep_all && Compaction::of(configs).is_none();
         if self.api == ApiKey::AlterConfigs {
             *retention = StreamRetention::default();
@@ -402,6 +376,6 @@ impl Change {
         if keeps_every_record && retention.keep_all {
             Compaction::set(configs, false);
         }
-        fit_to_level(client, configs)
+        Ok(())
     }
 }

@@ -8,7 +8,7 @@ use fleetline_kafka::{
     ApiKey, DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsRequest,
     DeleteRecordsResponse, DeleteRecordsTopic, DeleteRecordsTopicResult, ErrorCode,
 };
-use fleetline_types::{Feature, Offset};
+use fleetline_types::Offset;
 use futures::future::join_all;
 
 use crate::client::Client;
@@ -55,12 +55,9 @@ async fn delete_in_topic(
 ) -> Result<(), Refusal> {
     let topic = topics::open(client, Action::WriteStreams, &asked.name)?;
     require_named(client, &asked.name)?;
-    let refuse = |message: &str| Err(Refusal::new(ErrorCode::POLICY_VIOLATION, message));
     if !matches!(&topic.content, Content::Named(stream) if !stream.retention.keep_all) {
-        return refuse("records can be deleted only from a named stream whose cleanup.policy has delete");
-    }
-    if !client.front.devices.supports(Feature::Compaction) {
-        return refuse("deleting records needs feature level 4; run `fleetline cluster upgrade finish`");
+        let message = "records can be deleted only from a named stream whose cleanup.policy has delete";
+        return Err(Refusal::new(ErrorCode::POLICY_VIOLATION, message));
     }
     for chunk in asked.partitions.chunks(CONCURRENCY) {
         let mut deletions = Vec::with_capacity(chunk.len());

@@ -32,7 +32,7 @@ use fleetline_kafka::{
 };
 use fleetline_runtime::visible_start::{empty_topic_end, has_lost};
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
-use fleetline_types::{Feature, Offset, PartitionId};
+use fleetline_types::{Offset, PartitionId};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -559,13 +559,10 @@ impl Cursor<'_> {
         }
         let found = if self.topic.is_named() {
             front.after_first_gap(self.partition, Offset(start)).await
-        } else if front.devices.supports(Feature::StableOffsets) {
+        } else {
             let event_hub = self.topic.event_hub_name();
             let end = empty_topic_end(front.devices.as_ref(), self.partition, event_hub, Offset(start)).await;
             end.map(|end| end.min(Offset(start)))
-        } else {
-            // Earlier levels record no ends, so every trim would cause an empty batch. librdkafka reports an error after several.
-            return;
         };
         if let Ok(found) = found {
             self.needs_placeholder = found.0 > self.position;

@@ -20,7 +20,7 @@ use fleetline_runtime::Service;
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::health::{Finding, State};
 use fleetline_runtime::leader::leading_term;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::StatusCode;
@@ -117,7 +117,7 @@ impl KafkaGroupStatus {
         let KafkaFront { devices, groups, .. } = &*self.front;
         let mut scans = Vec::new();
         for partition in (0..devices.partitions()).map(PartitionId) {
-            if self.has_groups() && only_group.is_none_or(|group| groups.partition_of(group) == partition) {
+            if only_group.is_none_or(|group| groups.partition_of(group) == partition) {
                 scans.push(groups.stored(partition, Reading::Confirmed));
             }
         }
@@ -166,10 +166,6 @@ impl KafkaGroupStatus {
         };
         Ok(Listed { name: group.name, state, members, positions })
     }
-
-    fn has_groups(&self) -> bool {
-        self.front.devices.supports(Feature::Kafka)
-    }
 }
 
 /// `None` if a partition hasn't answered.
@@ -214,13 +210,11 @@ impl Service for KafkaGroupStatus {
     async fn run(self: Arc<Self>) {
         let mut extents = Extents::default();
         loop {
-            if self.has_groups() {
-                let measured = self.measure(&mut extents).await.unwrap_or_else(|error| {
-                    tracing::debug!(%error, "can't measure the lag of Kafka groups");
-                    Measured::default()
-                });
-                *self.measured.lock() = measured;
-            }
+            let measured = self.measure(&mut extents).await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "can't measure the lag of Kafka groups");
+                Measured::default()
+            });
+            *self.measured.lock() = measured;
             tokio::time::sleep(MEASURE_INTERVAL).await;
         }
     }

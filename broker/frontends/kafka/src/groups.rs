@@ -42,7 +42,7 @@ use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_kafka::{ApiKey, DeleteGroupsRequest, ErrorCode, RequestHeader};
 use fleetline_runtime::leader::{leader_of, while_leading};
-use fleetline_types::{Feature, NodeId, PartitionId, Term, partition_of_key};
+use fleetline_types::{NodeId, PartitionId, Term, partition_of_key};
 
 use self::coordinator::{Coordinators, Job, Sender};
 pub use self::documents::DOCUMENTS;
@@ -94,9 +94,7 @@ impl Groups {
         let _leadership = self.coordinators.leadership(partition, term);
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
-            if self.devices.supports(Feature::Kafka)
-                && let Err(error) = self.delete_expired(partition).await
-            {
+            if let Err(error) = self.delete_expired(partition).await {
                 tracing::debug!(%partition, %error, "can't look for expired Kafka groups");
             }
         }

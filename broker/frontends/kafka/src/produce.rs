@@ -29,7 +29,7 @@ use fleetline_kafka::{
     ProducePartition, ProducePartitionResponse, ProduceRequest, ProduceResponse, ProduceTopicResponse,
     RecordBatch,
 };
-use fleetline_types::{Feature, PartitionId, ProducerId, TimestampMs};
+use fleetline_types::{PartitionId, ProducerId, TimestampMs};
 use futures::future::{BoxFuture, join_all};
 use tokio::sync::oneshot;
 
@@ -52,7 +52,7 @@ const SEQUENCE_WRAP: u64 = 1 << 31;
 /// batches with lower numbers.
 const RESUMED_SEQUENCES: u64 = 1 << 62;
 /// Set in every stored producer ID, which therefore is never 0 (no deduplication).
-const PRODUCER_ID_BIT: u64 = 1 << 62;
+pub(crate) const PRODUCER_ID_BIT: u64 = 1 << 62;
 /// The position of the first sequence number in an encoded Kafka batch.
 const BASE_SEQUENCE_AT: usize = 53;
 /// The most partitions for which a connection remembers a refused batch.
@@ -195,13 +195,7 @@ impl Producing {
         }
         let batch = size.decode(version, sent)?;
         let now = TimestampMs(client.front.devices.now_ms());
-        let has_extensions = client.front.devices.supports(Feature::KafkaExtensions);
-        let intake = Intake {
-            now,
-            keeps_stamps: topic.is_named(),
-            has_long_headers: has_extensions,
-            rules: topic.rules,
-        };
+        let intake = Intake { now, keeps_stamps: topic.is_named(), rules: topic.rules };
         let lane = self.lanes.entry(partition).or_default();
         let near = lane.sequence.load(Ordering::Relaxed);
         let producer = batch.producer().map(|producer| stored_producer(producer, near)).unwrap_or_default();
@@ -215,7 +209,6 @@ impl Producing {
             count: batch.count() as u64,
             producer,
             keeps_time: topic.rules.keeps_time,
-            can_resume: has_extensions,
             sequence: lane.sequence.clone(),
             previous: lane.last.replace(last),
             refused: None,
@@ -288,8 +281,6 @@ struct Append {
     producer: Producer,
     /// Whether consumers get the producer's timestamps.
     keeps_time: bool,
-    /// Whether the feature level lets a forgotten producer continue.
-    can_resume: bool,
     sequence: Arc<AtomicU64>,
     previous: Option<oneshot::Receiver<Finished>>,
     /// The sequence number of the previous batch, if it is in [`Refused`].
@@ -337,7 +328,7 @@ impl Append {
         {
             result = self.append_near(hub, expected).await;
         }
-        if !(self.can_resume && matches!(result, Err(HubError::OutOfSequence { expected: 0, .. }))) {
+        if !matches!(result, Err(HubError::OutOfSequence { expected: 0, .. })) {
             return result;
         }
         if self.refused.is_some_and(is_earlier) {

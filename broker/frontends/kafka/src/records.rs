@@ -41,8 +41,6 @@ pub(crate) struct Intake {
     /// Whether headers with the names of the hub's stamps are kept. The device stream drops them, as on every other
     /// protocol. Otherwise a producer could pass its records off as a device's.
     pub(crate) keeps_stamps: bool,
-    /// Whether the feature level allows `KAFKA_HEADER_REST`.
-    pub(crate) has_long_headers: bool,
     pub(crate) rules: RecordRules,
 }
 
@@ -71,7 +69,6 @@ pub(crate) fn to_stored(
     producer: Producer,
     intake: Intake,
 ) -> Result<Option<Bytes>, Refusal> {
-    let Intake { keeps_stamps, has_long_headers, .. } = intake;
     let mut builder = BatchBuilder::new(BATCH_BYTES_MAX);
     let mut properties: Vec<(&[u8], &[u8])> = Vec::new();
     for record in batch.records() {
@@ -84,13 +81,14 @@ pub(crate) fn to_stored(
         let mut nulls: SmallVec<u8, 8> = SmallVec::from([empty_key | null_value]);
         properties.clear();
         let mut rests: Vec<Vec<u8>> = Vec::new();
-        for (name, value) in record.headers.filter(|(name, _)| keeps_stamps || !is_stamped_name(name)) {
+        for (name, value) in record.headers.filter(|(name, _)| intake.keeps_stamps || !is_stamped_name(name))
+        {
             if value.is_none() {
                 // The builder refuses a record with more than 256 properties.
                 nulls.push(properties.len() as u8);
             }
             let mut value = value.unwrap_or_default();
-            if has_long_headers && let Some((first, rest)) = value.split_at_checked(PROPERTY_BYTES_MAX) {
+            if let Some((first, rest)) = value.split_at_checked(PROPERTY_BYTES_MAX) {
                 let index = [properties.len() as u8];
                 rests.extend(
                     rest.chunks(PROPERTY_BYTES_MAX - 1).map(|part| [index.as_slice(), part].concat()),

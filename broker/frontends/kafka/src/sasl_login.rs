@@ -14,7 +14,7 @@ use fleetline_kafka::{
     ApiVersionsResponse, ErrorCode, PlainCredentials, Request, SaslAuthenticateResponse,
     SaslHandshakeResponse,
 };
-use fleetline_types::Feature;
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_values::{connection_string, parse_bool};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
@@ -84,12 +84,7 @@ fn remote_host(endpoint: &str) -> Option<String> {
 
 impl Login {
     /// Verifies a SASL PLAIN token. The error is a text for the client.
-    fn new(
-        front: &KafkaFront,
-        settings: &Confirmed,
-        address: SocketAddr,
-        token: &[u8],
-    ) -> Result<Login, String> {
+    fn new(settings: &Confirmed, address: SocketAddr, token: &[u8]) -> Result<Login, String> {
         let plain = PlainCredentials::parse(token).filter(|plain| plain.user.eq_ignore_ascii_case(USER));
         let plain = plain
             .ok_or_else(|| format!("the user name must be {USER}; in a shell, put it in single quotes"))?;
@@ -110,13 +105,6 @@ impl Login {
         let actions = [Action::DescribeEventHubs, Action::WriteStreams];
         if !actions.into_iter().any(|action| principal.may(action, Resource::AnyStream)) {
             return Err(format!("the policy {policy:?} may not read or send events"));
-        }
-        if !front.devices.supports(Feature::Kafka) {
-            return Err(format!(
-                "Kafka clients need feature level {needed}: upgrade all nodes, and then run `fleetline cluster \
-                 upgrade finish`",
-                needed = Feature::Kafka.level()
-            ));
         }
         Ok(Login { address, principal, credential })
     }
@@ -152,7 +140,7 @@ impl Login {
     /// Whether the client may perform an action on a topic, which need not exist.
     pub(crate) fn may(&self, settings: &HubSettings, action: Action, topic: &str) -> bool {
         let is_of_hub = is_hub_name(settings, topic)
-            || settings.topic_streams.keys().any(|name| name.eq_ignore_ascii_case(topic));
+            || settings.get(&TOPIC_STREAMS).keys().any(|name| name.eq_ignore_ascii_case(topic));
         let resource = if is_of_hub { Resource::Hub } else { Resource::Stream(topic) };
         self.covers(settings, topic) && self.principal.may(action, resource)
     }
@@ -258,11 +246,11 @@ async fn authenticate(
     address: SocketAddr,
     token: &[u8],
 ) -> Result<Result<Login, String>, End> {
-    if let Ok(login) = Login::new(front, &leased_settings(front).await?, address, token) {
+    if let Ok(login) = Login::new(&leased_settings(front).await?, address, token) {
         return Ok(Ok(login));
     }
     sleep(REFUSAL_DELAY).await;
     // Clients treat a refusal as fatal, and this node may not know a new policy yet.
     front.topics.refresh().await;
-    Ok(Login::new(front, &leased_settings(front).await?, address, token))
+    Ok(Login::new(&leased_settings(front).await?, address, token))
 }

@@ -44,12 +44,6 @@ struct World {
 
 impl World {
     fn new() -> World {
-        let world = World::below_level_3();
-        world.hub.raise_level(3);
-        world
-    }
-
-    fn below_level_3() -> World {
         let settings = HubSettings {
             host_name: "hub.example".to_owned(),
             host_names: vec!["hub.example".to_owned()],

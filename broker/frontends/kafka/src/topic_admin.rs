@@ -14,7 +14,6 @@ use fleetline_kafka::{
     DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, DescribeAclsResponse, ErrorCode,
 };
 use fleetline_settings::definitions::kafka::KAFKA;
-use fleetline_types::Feature;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
@@ -29,12 +28,6 @@ const AUTOMATIC_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The partition count that asks for the default.
 const DEFAULT_COUNT: i32 = -1;
 
-/// A policy that is restricted to streams manages them only from feature level 4 on. Until then, a notice names the policy.
-fn level_allows_changes(client: Client<'_>) -> bool {
-    client.login.principal.may(Action::WriteStreams, Resource::Hub)
-        || client.front.devices.supports(Feature::KafkaExtensions)
-}
-
 /// Authorizes a change of a stream, runs it, and writes its line in the audit log.
 pub(crate) async fn audited<T>(
     client: Client<'_>,
@@ -44,7 +37,7 @@ pub(crate) async fn audited<T>(
 ) -> Result<T, Refusal> {
     let (devices, login) = (&client.front.devices, client.login);
     let mut trail = client.audit_trail(Kind::Hub, action, name);
-    let is_covered = login.covers(&devices.settings(), name) && level_allows_changes(client);
+    let is_covered = login.covers(&devices.settings(), name);
     let principal = if is_covered { Ok(login.principal.clone()) } else { Err(LoginError::Forbidden) };
     trail.decide(principal, Action::WriteStreams, Resource::Stream(name)).await.map_err(
         |denied| match denied {
@@ -64,8 +57,7 @@ pub(crate) async fn audited<T>(
 
 /// Authorizes a request that only validates a change.
 pub(crate) fn authorize(client: Client<'_>, name: &str) -> Result<(), Refusal> {
-    let is_allowed = client.login.may(&client.front.devices.settings(), Action::WriteStreams, name)
-        && level_allows_changes(client);
+    let is_allowed = client.login.may(&client.front.devices.settings(), Action::WriteStreams, name);
     if is_allowed { Ok(()) } else { Err(client.login.refusal(Action::WriteStreams)) }
 }
 
@@ -215,8 +207,7 @@ impl Definition {
             DEFAULT_COUNT => client.front.devices.settings().get(&KAFKA).default_partitions,
             count => count.max(0) as u32,
         };
-        let (retention, configs) =
-            configs::of_new_topic(client, &topic.configs).map_err(ChangeError::Stream)?;
+        let (retention, configs) = configs::of_new_topic(&topic.configs).map_err(ChangeError::Stream)?;
         Ok(Definition { partitions, retention, configs })
     }
 

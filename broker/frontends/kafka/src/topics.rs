@@ -13,6 +13,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::named_streams::{self, NamedStream, Source};
 use fleetline_hub::visible::is_shown;
 use fleetline_kafka::ErrorCode;
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_types::PartitionId;
 use tokio::time::timeout;
 
@@ -110,7 +111,8 @@ impl Topics {
             Some(Source::Devices) => Content::Devices,
             Some(Source::Named(stream)) => Content::Named(stream),
             None => {
-                let known = settings.topic_streams.keys().find(|known| known.eq_ignore_ascii_case(name))?;
+                let known =
+                    settings.get(&TOPIC_STREAMS).keys().find(|known| known.eq_ignore_ascii_case(name))?;
                 Content::MqttTopics(known.as_str().into())
             }
         };
@@ -127,7 +129,7 @@ impl Topics {
     pub(crate) fn all(&self) -> Vec<Topic> {
         let settings = self.devices.settings();
         let hub = settings.host_name.split('.').take(1);
-        let event_hubs = settings.topic_streams.keys().map(String::as_str);
+        let event_hubs = settings.get(&TOPIC_STREAMS).keys().map(String::as_str);
         let streams = settings.streams().iter().map(|stream| stream.name.as_str());
         hub.chain(event_hubs).chain(streams).filter_map(|name| self.find(name)).collect()
     }

@@ -52,7 +52,7 @@ pub(super) struct GroupRow {
     /// The name of the policy that created the group or last joined it.
     #[prost(string, tag = "5")]
     pub(super) owner: String,
-    /// The last retention time that a commit has asked for, or 0. It needs `Feature::KafkaOffsetRetention`.
+    /// The last retention time that a commit has asked for, or 0.
     #[prost(uint64, tag = "6")]
     pub(super) retention_ms: u64,
 }

@@ -15,7 +15,7 @@ use fleetline_kafka::{
 use fleetline_runtime::Codec;
 use fleetline_runtime::leader::wait_for;
 use fleetline_runtime::rpc::{Method, Router, ServiceId};
-use fleetline_types::{Feature, NodeId};
+use fleetline_types::NodeId;
 use prost::Message;
 
 use super::coordinator::{Job, Sender};
@@ -80,8 +80,7 @@ impl Groups {
         let api_key = request.api_key();
         let waits_for_members = matches!(api_key, ApiKey::JoinGroup | ApiKey::SyncGroup);
         let timeout = if waits_for_members { REBALANCE_TIMEOUT } else { REQUEST_TIMEOUT };
-        let header = RequestHeader { version: self.forwarded_version(header), ..header.clone() };
-        let frame = encode_request(&header, &request).slice(4..);
+        let frame = encode_request(header, &request).slice(4..);
         let Sender { host, policy, is_restricted } = sender;
         let forwarded = Forwarded { group: group.to_owned(), host, frame, policy, is_restricted };
         // A coordinator that has stalled never answers, but it loses its leadership.
@@ -99,13 +98,6 @@ impl Groups {
             Ok((_, response)) => Ok(response),
             Err(error) => Err(refuse(group, ErrorCode::UNKNOWN_SERVER_ERROR, &error)),
         }
-    }
-
-    /// Nodes of release 0.3.0 know no flexible version. The fields that only those versions have are all optional.
-    fn forwarded_version(&self, header: &RequestHeader) -> i16 {
-        let may_have_old_nodes = !self.devices.supports(Feature::KafkaExtensions);
-        let first_unknown = header.api_key.first_flexible_version().filter(|_| may_have_old_nodes);
-        first_unknown.map_or(header.version, |first| header.version.min(first - 1))
     }
 
     async fn on_forwarded(self: Arc<Self>, _from: NodeId, forwarded: Forwarded) -> Result<Answer, String> {

@@ -15,7 +15,7 @@ use fleetline_kafka::{
     OffsetFetchTopic, OffsetFetchTopicResponse, PartitionResult, Request, RequestHeader, Response,
     SyncGroupResponse, TopicResult,
 };
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 
@@ -118,11 +118,6 @@ impl Groups {
             (ErrorCode::GROUP_AUTHORIZATION_FAILED, "the policy may not read events")
         } else if !(1..=GROUP_NAME_BYTES_MAX).contains(&group.len()) {
             (ErrorCode::INVALID_GROUP_ID, "the name of a group must have 1 to 256 bytes")
-        } else if !self.devices.supports(Feature::Kafka) {
-            (
-                ErrorCode::COORDINATOR_NOT_AVAILABLE,
-                "groups need feature level 3: run `fleetline cluster upgrade finish`",
-            )
         } else {
             return Ok(());
         };

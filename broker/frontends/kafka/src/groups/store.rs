@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fleetline_devices::{Condition, GuardedBulk, Op, PutDocument, level_limits};
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_runtime::documents::Entry;
-use fleetline_types::{Feature, PartitionId};
+use fleetline_types::PartitionId;
 use prost::Message;
 
 use super::documents::{COUNTS, GROUPS, GroupRow, MEMBERS, MembersRow, OFFSETS, key_prefix};
@@ -89,9 +89,7 @@ impl Store {
 
     /// Sets the retention time of an OffsetCommit, which the next write stores. A negative time means that it has none.
     pub(super) fn set_retention(&mut self, retention_ms: i64) {
-        if let Ok(retention_ms) = u64::try_from(retention_ms)
-            && self.devices.supports(Feature::KafkaOffsetRetention)
-        {
+        if let Ok(retention_ms) = u64::try_from(retention_ms) {
             self.row.retention_ms = retention_ms;
         }
     }
@@ -150,11 +148,9 @@ impl Store {
     }
 
     /// The number of new documents that must fit, so that `row` isn't stored with only some parts of its members.
-    ///
-    /// Below feature level 4, a bulk can't require room. The members that a full partition cuts off then join again.
     fn room_for_members(&self, row: &GroupRow) -> u32 {
         let new_parts = row.member_parts.saturating_sub(self.row.member_parts);
-        if new_parts == 0 || !self.devices.supports(Feature::DocumentRoom) {
+        if new_parts == 0 {
             return 0;
         }
         new_parts + u32::from(!self.exists())

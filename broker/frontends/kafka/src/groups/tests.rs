@@ -35,14 +35,8 @@ fn read_all(_: &str) -> bool {
     true
 }
 
-/// Two nodes at feature level 3. Node 1 leads.
+/// Two nodes. Node 1 leads.
 fn hub() -> Arc<MemoryHub> {
-    let hub = hub_before_upgrade();
-    hub.raise_level(3);
-    hub
-}
-
-fn hub_before_upgrade() -> Arc<MemoryHub> {
     let hub = MemoryHub::new(MemoryOptions { nodes: 2, ..MemoryOptions::default() });
     hub.set(|settings| settings.host_name = "hub.example".to_owned());
     hub

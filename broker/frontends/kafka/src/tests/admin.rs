@@ -12,6 +12,7 @@ use fleetline_kafka::{
     OffsetDeleteResponse, OffsetDeleteTopic,
 };
 
+use super::compaction::keyed;
 use super::*;
 
 fn entries(configs: &[(&str, &str)]) -> Vec<ConfigEntry> {
@@ -65,7 +66,7 @@ async fn a_topic_is_a_named_stream() {
     let retention = StreamRetention { time_ms: Some(RETENTION_MS_MAX), bytes: None, keep_all: true };
     assert_eq!((stream.partitions, stream.retention), (4, retention));
     assert_eq!(described(&mut client, "offsets").await, ["compact", "-1"]);
-    assert_eq!(client.produce("offsets", batch("a", None)).await.error_code, ErrorCode::NONE);
+    assert_eq!(client.produce("offsets", keyed(&[("k", Some("a"))])).await.error_code, ErrorCode::NONE);
 
     assert_eq!(delete(&mut client, "offsets").await, ErrorCode::NONE);
     assert_eq!(delete(&mut client, "offsets").await, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
@@ -153,8 +154,6 @@ async fn configs_are_described_as_they_were_set() {
     let world = World::new();
     let mut client = world.client("iothubowner").await;
     let configs = [("segment.bytes", "52428800"), ("message.timestamp.type", "LogAppendTime")];
-    assert_eq!(create(&mut client, creation("t", 1, &configs)).await, ErrorCode::INVALID_CONFIG);
-    world.hub.raise_level(4);
     let created: CreateTopicsResponse = client.call(creation("t", 2, &configs)).await;
     assert_eq!((created.topics[0].error_code, created.topics[0].num_partitions), (ErrorCode::NONE, 2));
     for (key, value) in configs {
@@ -195,12 +194,9 @@ async fn a_topic_that_keeps_all_records_stays_compact_and_is_compacted_only_on_r
     let world = World::new();
     let mut client = world.client("iothubowner").await;
     let configs = [("cleanup.policy", "compact"), ("retention.ms", "60000"), ("retention.bytes", "-1")];
-    create(&mut client, creation("t", 1, &configs)).await;
+    let retention = StreamRetention { keep_all: true, ..StreamRetention::default() };
+    named_streams::create(world.hub.node(1).as_ref(), "t", 1, retention).await.unwrap();
     let whole = whole_configuration(&mut client).await;
-    for level in 4..=fleetline_types::FEATURE_LEVEL {
-        world.hub.raise_level(level);
-        assert_eq!(whole_configuration(&mut client).await, whole);
-    }
     let state = || {
         let settings = world.hub.settings();
         let stream = settings.streams().get("t").cloned().unwrap();
@@ -293,10 +289,8 @@ async fn a_restricted_policy_manages_its_own_topics_if_it_names_that_action() {
     let mut client = world.client("app").await;
     for validate_only in [false, true] {
         let request = CreateTopicsRequest { validate_only, ..creation("app-table", 1, &[]) };
-        assert_eq!(create(&mut client, request).await, denied);
+        assert_eq!(create(&mut world.client("plain").await, request).await, denied);
     }
-    world.hub.raise_level(4);
-    assert_eq!(create(&mut world.client("plain").await, creation("app-table", 1, &[])).await, denied);
     assert_eq!(create(&mut client, creation("app-table", 1, &[])).await, ErrorCode::NONE);
     assert_eq!(create(&mut client, creation("table", 1, &[])).await, denied);
     assert_eq!(delete(&mut client, "other").await, denied);

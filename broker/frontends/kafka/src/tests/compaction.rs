@@ -7,7 +7,7 @@ use fleetline_kafka::{
 use super::admin::{create, creation, described};
 use super::*;
 
-fn keyed(records: &[(&str, Option<&str>)]) -> Bytes {
+pub(super) fn keyed(records: &[(&str, Option<&str>)]) -> Bytes {
     let mut writer = BatchWriter::new();
     for (offset, (key, value)) in (0..).zip(records) {
         let headers = [("unit", Some(b"C".as_slice()))];
@@ -35,7 +35,6 @@ async fn delete_before(client: &mut TestClient, topic: &str, offset: i64) -> (Er
 #[tokio::test(start_paused = true)]
 async fn a_consumer_gets_the_surviving_records_unchanged() {
     let world = World::new();
-    world.hub.raise_level(4);
     let mut client = world.client("iothubowner").await;
     create(&mut client, creation("table", 1, &[("cleanup.policy", "delete, compact")])).await;
     assert_eq!(described(&mut client, "table").await[0], "compact,delete");
@@ -59,10 +58,7 @@ async fn a_consumer_gets_the_surviving_records_unchanged() {
 #[tokio::test(start_paused = true)]
 async fn records_are_deleted_before_an_offset() {
     let world = World::new();
-    world.stream("early").await;
     let mut client = world.client("iothubowner").await;
-    assert_eq!(delete_before(&mut client, "early", 0).await, (ErrorCode::POLICY_VIOLATION, -1));
-    world.hub.raise_level(4);
     world.stream("queue").await;
     let keep_all = StreamRetention { keep_all: true, ..StreamRetention::default() };
     named_streams::create(world.hub.node(1).as_ref(), "table", 1, keep_all).await.unwrap();

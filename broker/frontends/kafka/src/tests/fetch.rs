@@ -8,11 +8,12 @@ use fleetline_devices::{DeviceCommand, Emit, EventRow, Op, endpoints};
 use fleetline_hub::alarm_events::{AlarmChange, sample};
 use fleetline_hub::devices::outbox::events_batch;
 use fleetline_hub::devices::record_origin::{EVENT_HUB_PROPERTY, TOPICS_SOURCE};
+use fleetline_hub::memory::PartitionBackup;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_kafka::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic};
+use fleetline_types::Offset;
 use fleetline_types::utc::format_time;
-use fleetline_types::{FEATURE_LEVEL, Offset};
 use tokio::time::{Instant, sleep};
 
 use super::*;
@@ -399,7 +400,6 @@ async fn start_and_end(client: &mut TestClient, topic: &str) -> (i64, i64) {
 #[tokio::test(start_paused = true)]
 async fn the_start_and_the_end_do_not_pass_a_consumer_that_has_every_record() {
     let world = World::new();
-    world.hub.raise_level(FEATURE_LEVEL);
     store_telemetry(&world, FIRST, b"a");
     (0..4).for_each(|_| store_event(&world));
     let mut client = world.client("service").await;
@@ -417,7 +417,6 @@ async fn the_start_and_the_end_do_not_pass_a_consumer_that_has_every_record() {
 #[tokio::test(start_paused = true)]
 async fn a_consumer_reaches_the_end_after_a_trim_without_a_search() {
     let world = World::new();
-    world.hub.raise_level(FEATURE_LEVEL);
     store_telemetry(&world, FIRST, b"a");
     (0..3).for_each(|_| store_event(&world));
     world.hub.trim(FIRST.0, 3);
@@ -435,13 +434,12 @@ fn assert_moved(response: fleetline_kafka::FetchPartitionResponse, end: i64) {
     assert!(batches.iter().map(|batch| (batch.count(), batch.next_offset())).eq([(0, end)]));
 }
 
-fn restored(original: World, partitions: &[PartitionId]) -> World {
-    let backup: Vec<_> = partitions.iter().map(|partition| original.hub.back_up(*partition)).collect();
-    let hub = original.hub.restore(&backup, crate::DOCUMENTS).unwrap();
+fn restored(original: &World, backup: &[PartitionBackup]) -> World {
+    let hub = original.hub.restore(backup, crate::DOCUMENTS).unwrap();
     (1..=3).for_each(|node| hub.start(node));
     hub.partition_ids().into_iter().for_each(|partition| hub.lead(partition, Some(1)));
     let front = front_of(&hub, &original.connections, 1, Some(9093), false);
-    World { hub, front, ..original }
+    World { hub, front, connections: original.connections.clone() }
 }
 
 /// After `OFFSET_OUT_OF_RANGE`, a consumer with the default settings would skip to the end.
@@ -453,7 +451,7 @@ async fn a_position_from_before_a_renumbering_leads_to_the_oldest_record() {
     let mut position = 2;
     for retained in [4, 3] {
         world.hub.advance(1000);
-        world = restored(world, &[named]);
+        world = restored(&world, &[world.hub.back_up(named)]);
         let mut client = world.client("service").await;
         let (start, end) = start_and_end(&mut client, "alarms").await;
         assert!(start > position && end - start == retained);
@@ -473,7 +471,7 @@ async fn a_position_from_before_a_renumbering_leads_to_the_oldest_record() {
 async fn a_position_from_before_a_renumbering_reaches_the_end_of_an_empty_stream() {
     let original = World::new();
     let named = original.stream("alarms").await;
-    let world = restored(original, &[named]);
+    let world = restored(&original, &[original.hub.back_up(named)]);
     let mut client = world.client("service").await;
     let (start, end) = start_and_end(&mut client, "alarms").await;
     assert!(start > 2 && end == start);
@@ -483,7 +481,6 @@ async fn a_position_from_before_a_renumbering_reaches_the_end_of_an_empty_stream
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_is_created_after_a_restore_has_new_offsets() {
     let world = World::new();
-    world.hub.raise_level(FEATURE_LEVEL);
     let mut catalog = named_streams::StreamCatalog::default();
     catalog.begin_origin(world.hub.now_ms());
     world.hub.put(named_streams::CATALOG_SETTING, catalog.encode());
@@ -504,12 +501,11 @@ async fn a_stream_that_is_created_after_a_restore_has_new_offsets() {
 #[tokio::test(start_paused = true)]
 async fn a_consumer_keeps_its_own_position_through_a_restore() {
     let original = World::new();
-    original.hub.raise_level(FEATURE_LEVEL);
     let topics = [(HUB, FIRST), ("alarms", original.stream("alarms").await)];
     for (_, partition) in topics {
         (0..3).for_each(|_| store_telemetry(&original, partition, b"a"));
     }
-    let world = restored(original, &topics.map(|(_, partition)| partition));
+    let world = restored(&original, &topics.map(|(_, partition)| original.hub.back_up(partition)));
     let mut client = world.client("service").await;
     for (topic, partition) in topics {
         assert_eq!(start_and_end(&mut client, topic).await, (0, 3));

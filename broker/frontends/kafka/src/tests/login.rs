@@ -48,14 +48,6 @@ async fn a_refused_login_names_its_cause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_login_needs_feature_level_3() {
-    let world = World::below_level_3();
-    let response =
-        TestClient::connect(&world.front).log_in("$ConnectionString", &connection_string("service")).await;
-    assert!(response.error_message.unwrap().contains("`fleetline cluster upgrade finish`"));
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_connection_string_of_iot_hub_works_as_people_paste_it() {
     let world = World::new();
     let password =

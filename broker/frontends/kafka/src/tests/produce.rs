@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fleetline_batch::limits::PROPERTIES_MAX;
 use fleetline_batch::{BatchBuilder, Producer, RecordRef};
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
@@ -10,6 +11,7 @@ use fleetline_types::ProducerId;
 use tokio::time::sleep;
 
 use super::*;
+use crate::produce::PRODUCER_ID_BIT;
 
 const FIRST: PartitionId = PartitionId(0);
 
@@ -90,7 +92,7 @@ async fn a_bad_request_stores_nothing() {
     world.hub.put("topic-streams", r#"{"machines":["site/#"]}"#);
     let mut client = world.client("service").await;
     let good = || produce_request(HUB, batch("a", None));
-    let large = Fetched { headers: vec![("h".to_owned(), Some(vec![0; 70_000]))], ..Fetched::default() };
+    let large = Fetched { headers: vec![("h".to_owned(), None); PROPERTIES_MAX + 1], ..Fetched::default() };
     let mut elsewhere = good();
     elsewhere.topic_data[0].partition_data[0].index = 2;
     for (version, request, code) in [
@@ -189,16 +191,12 @@ async fn wrong_sequences_and_epochs_have_their_own_errors() {
     ] {
         assert_eq!(client.produce(HUB, batch("b", Some(sequence))).await.error_code, code);
     }
-    world.hub.forget_producers();
-    let forgotten = client.produce(HUB, batch("c", Some((2, 1)))).await;
-    assert_eq!((forgotten.error_code, forgotten.log_start_offset), (ErrorCode::UNKNOWN_PRODUCER_ID, 0));
     assert_eq!(world.bodies(FIRST).len(), 21);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_forgotten_producer_continues_without_an_error() {
     let world = World::new();
-    world.hub.raise_level(4);
     let mut client = world.client("service").await;
     let mut send = async |steps: &[(&str, i32)]| {
         let mut codes = Vec::new();
@@ -223,7 +221,6 @@ async fn an_unknown_producer_waits_for_its_slow_or_failed_batch() {
     let unavailable = || Fate::refused(HubError::Unavailable("partition 0".to_owned()));
     for (first, fails) in [(0, false), (0, true), (5, false), (5, true)] {
         let world = World::new();
-        world.hub.raise_level(4);
         let mut client = world.client("service").await;
         let slow = world.hub.appends.hold(if fails { unavailable() } else { Fate::done() });
         let batches = || (first..).zip(["a", "b", "c"]).map(|(at, value)| batch(value, Some((0, at))));
@@ -249,7 +246,6 @@ async fn an_unknown_producer_waits_for_its_slow_or_failed_batch() {
 #[tokio::test(start_paused = true)]
 async fn a_batch_does_not_overtake_a_batch_that_came_before_its_topic() {
     let world = World::new();
-    world.hub.raise_level(4);
     let mut client = world.client("service").await;
     // KafkaJS gives the sequence number of a refused batch to its next batch.
     for (topic, sequences, expected) in [("java", [6, 5, 6], [19, 0, 0]), ("js", [5, 6, 6], [0, 0, 0])] {
@@ -269,7 +265,6 @@ async fn a_batch_does_not_overtake_a_batch_that_came_before_its_topic() {
 #[tokio::test(start_paused = true)]
 async fn a_named_stream_keeps_stamps_and_long_headers() {
     let world = World::new();
-    world.hub.raise_level(4);
     world.stream("copy").await;
     let header =
         |name: &str, bytes: usize| (name.to_owned(), Some((0..bytes).map(|at| (at % 251) as u8).collect()));
@@ -284,7 +279,6 @@ async fn a_named_stream_keeps_stamps_and_long_headers() {
 #[tokio::test(start_paused = true)]
 async fn topic_configs_limit_batches_and_choose_their_timestamps() {
     let world = World::new();
-    world.hub.raise_level(4);
     let node = world.hub.node(1);
     let limits = [("max.message.bytes", "1000"), ("message.timestamp.after.max.ms", "5000")];
     for (name, configs) in
@@ -311,16 +305,20 @@ async fn topic_configs_limit_batches_and_choose_their_timestamps() {
     assert_eq!(fetched(&client.fetch("stamped", 0).await)[0].timestamp, stored);
 }
 
-/// Storing two billion records would take too long, so the partition's refusal is scripted.
+/// Storing two billion records would take too long, so the producer starts at a high sequence number.
 #[tokio::test(start_paused = true)]
 async fn a_sequence_that_has_wrapped_is_sent_again_with_its_stored_number() {
     let world = World::new();
     let mut client = world.client("service").await;
-    let wrapped = 1 << 31;
-    world.hub.appends.next(Fate::refused(HubError::OutOfSequence { expected: wrapped + 3, given: 3 }));
-    let response = client.produce(HUB, batch("a", Some((0, 3)))).await;
-    let message = response.error_message.unwrap();
-    assert!(message.contains(&format!("sequence {} ", wrapped + 3)), "{message}");
+    let first_sequence = ((1 << 31) + 2) | Producer::RESUME;
+    let producer = Producer { id: ProducerId(7 | PRODUCER_ID_BIT), epoch: 0, first_sequence };
+    let mut builder = BatchBuilder::default();
+    builder.push(&RecordRef { body: b"a", ..RecordRef::default() }).unwrap();
+    world.hub.store(FIRST, builder.finish(producer, fleetline_batch::Compression::None).unwrap()).unwrap();
+    for (sequence, code) in [(4, ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER), (3, ErrorCode::NONE)] {
+        assert_eq!(client.produce(HUB, batch("b", Some((0, sequence)))).await.error_code, code);
+    }
+    assert_eq!(world.bodies(FIRST), ["a", "b"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -195,7 +195,7 @@ async fn offsets_expire_seven_days_after_the_last_commit_or_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_commit_can_extend_the_retention_from_level_5_on() {
+async fn a_commit_can_extend_the_retention() {
     let hub = hub();
     let node = Node::start(&hub, 1);
     let commit = async |group: &str, days: u32| {
@@ -203,8 +203,6 @@ async fn a_commit_can_extend_the_retention_from_level_5_on() {
         let request = OffsetCommitRequest { retention_time_ms, ..commit_request(group, TOPIC, 1) };
         assert_eq!(node.commit(request).await, ErrorCode::NONE);
     };
-    commit("before-upgrade", 30).await;
-    hub.raise_level(5);
     commit("short", 1).await;
     commit(GROUP, 30).await;
     // Neither members nor a commit without a retention time change it.
@@ -212,7 +210,7 @@ async fn a_commit_can_extend_the_retention_from_level_5_on() {
     consumer.rebalance().await;
     assert_eq!(consumer.commit(2).await, ErrorCode::NONE);
     consumer.leave().await;
-    for (days, groups) in [(6, 3), (23, 1), (1, 0)] {
+    for (days, groups) in [(6, 2), (23, 1), (1, 0)] {
         hub.advance((days * DAY).as_millis() as u64);
         pass(2 * SWEEP_INTERVAL).await;
         assert_eq!(node.list().await.len(), groups);
@@ -277,12 +275,13 @@ async fn a_restore_converts_offsets_and_drops_members() {
         assert_eq!(node.commit(commit_request(group, TOPIC, offset)).await, ErrorCode::NONE);
     }
 
-    let restored = hub.restore(&[hub.back_up(PARTITION)], DOCUMENTS).unwrap();
+    let restored = hub.restore(&[hub.back_up(PARTITION).uncommitted_from(0)], DOCUMENTS).unwrap();
     restored.start(1);
     restored.lead(PARTITION, Some(1));
     consumer.node = Node::start(&restored, 1);
-    let start = consumer.node.committed("start", TOPIC).await;
+    let start = restored.streams(PARTITION).head().unwrap().next.0 as i64 - 5;
     assert!(start > 99, "{start}");
+    assert_eq!(consumer.node.committed("start", TOPIC).await, 0, "it stays before the gap");
     assert_eq!(consumer.node.committed(GROUP, TOPIC).await, start + 2);
     assert_eq!(consumer.node.committed("beyond", TOPIC).await, start + 5);
     assert_eq!(consumer.commit(3).await, ErrorCode::UNKNOWN_MEMBER_ID);

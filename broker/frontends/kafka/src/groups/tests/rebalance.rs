@@ -6,11 +6,8 @@ use bytes::Bytes;
 use fleetline_devices::level_limits::DOCUMENT_BYTES_MAX;
 use fleetline_hub::memory::Fate;
 use fleetline_kafka::*;
-use fleetline_types::Feature;
 
-use super::{
-    Consumer, GROUP, Node, OWNER, PARTITION, REBALANCE, SESSION, hub, hub_before_upgrade, pass, stable,
-};
+use super::{Consumer, GROUP, Node, OWNER, PARTITION, REBALANCE, SESSION, hub, pass, stable};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -246,14 +243,6 @@ async fn invalid_members_are_refused_and_disturb_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_stored_before_the_upgrade_is_finished() {
-    let hub = hub_before_upgrade();
-    let mut consumer = Consumer::new(&Node::start(&hub, 1));
-    assert_eq!(consumer.join().await.error_code, ErrorCode::COORDINATOR_NOT_AVAILABLE);
-    assert!(hub.devices(PARTITION).documents("kafka/", "", 10).unwrap().is_empty());
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_list_has_the_state_of_each_group() {
     let hub = hub();
     let (_coordinator, node) = (Node::start(&hub, 1), Node::start(&hub, 2));
@@ -273,12 +262,10 @@ async fn a_list_has_the_state_of_each_group() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flexible_versions_are_forwarded_only_when_all_nodes_know_them() {
+async fn the_fields_of_flexible_versions_are_forwarded() {
     let hub = hub();
     let (_coordinator, node) = (Node::start(&hub, 1), Node::start(&hub, 2));
     let mut consumer = Consumer::new(&node);
-    assert_eq!(consumer.join().await.protocol_type, None);
-    hub.raise_level(4);
     assert_eq!(consumer.join().await.protocol_type.as_deref(), Some("consumer"));
     assert_eq!(consumer.sync(Vec::new()).await.protocol_name.as_deref(), Some("range"));
 }
@@ -286,7 +273,6 @@ async fn flexible_versions_are_forwarded_only_when_all_nodes_know_them() {
 #[tokio::test(start_paused = true)]
 async fn a_group_that_outgrows_a_full_partition_keeps_its_members() {
     let hub = hub();
-    hub.raise_level(Feature::DocumentRoom.level());
     let node = Node::start(&hub, 1);
     let mut consumer = Consumer::new(&node);
     consumer.rebalance().await;
