@@ -5,7 +5,7 @@
 mod hub;
 mod outside;
 
-use std::fs;
+use std::{fs, io};
 
 use fleetline_iothub::sas::{SasKey, generate_token};
 use fleetline_types::LEVEL_MIN;
@@ -34,6 +34,7 @@ fn data_directories_open_whole() {
             hub.broker.clear();
             hub.start(&["--apply", &hub.path("export/hub.yaml")]);
             check_configuration(&hub);
+            check_sender(&hub);
             check_app(&hub);
             check_bridge_ids(&hub);
         }
@@ -72,30 +73,29 @@ fn check_configuration(hub: &ReleasedHub) {
     assert_eq!(twin["tags"], json!({ "site": "north" }));
     assert_eq!(twin["properties"]["desired"]["interval"], 30);
     assert_eq!(hub.json("device show valve --json")["status"], "disabled");
-    check_policies(hub);
+    run_as(hub, "pumps", "device twin pump").unwrap();
+    let refusal = run_as(hub, "pumps", "device twin valve").unwrap_err().to_string();
+    assert!(refusal.contains("doesn't cover the device valve"), "{refusal}");
     if hub.has_routes() {
+        assert_eq!(hub.json("hub settings show policies sender")["streams"], json!(["alarms"]));
+        assert!(hub.run("stream list").contains("alarms"));
         assert!(hub.run("route list").contains("pager"));
         assert!(hub.run("workflows list").contains("remind"));
     }
 }
 
-fn check_policies(hub: &ReleasedHub) {
-    let run_as = |policy: &str, line: &str| {
-        let key = format!("HostName=localhost;SharedAccessKeyName={policy};SharedAccessKey={KEY}");
-        hub.try_run(&format!("{line} --connection-string {key} --https {}", hub.node.addresses().https))
-    };
-    run_as("pumps", "device twin pump").unwrap();
-    let refusal = run_as("pumps", "device twin valve").unwrap_err().to_string();
-    assert!(refusal.contains("doesn't cover the device valve"), "{refusal}");
-    if hub.has_routes() {
-        // In release 0.3.0 this policy has `streams/write`, which later also allows deleting the stream.
-        let sender = hub.json("hub settings show policies sender");
-        assert_eq!(sender["actions"], json!(["events/send/action"]));
-        assert_eq!(sender["streams"], json!(["alarms"]));
-        let refusal = run_as("sender", "stream delete alarms --yes").unwrap_err().to_string();
-        assert!(refusal.contains("the action streams/write"), "{refusal}");
-        assert!(hub.run("stream list").contains("alarms"));
-    }
+/// Runs a command with the key of a policy.
+fn run_as(hub: &ReleasedHub, policy: &str, line: &str) -> io::Result<String> {
+    let key = format!("HostName=localhost;SharedAccessKeyName={policy};SharedAccessKey={KEY}");
+    hub.try_run(&format!("{line} --connection-string {key} --https {}", hub.node.addresses().https))
+}
+
+/// In release 0.3.0 this policy has `streams/write`, which today also allows deleting the stream. A new hub takes that action
+/// from an export with today's meaning.
+fn check_sender(hub: &ReleasedHub) {
+    assert_eq!(hub.json("hub settings show policies sender")["actions"], json!(["events/send/action"]));
+    let refusal = run_as(hub, "sender", "stream delete alarms --yes").unwrap_err().to_string();
+    assert!(refusal.contains("the action streams/write"), "{refusal}");
 }
 
 /// The node has no function workers, so the app can't run.
@@ -130,6 +130,7 @@ fn check_contents(hub: &ReleasedHub, readings: &[&str]) {
         let alarms =
             bodies_until(hub.command(&["stream", "consume", "--json", "--stream", "alarms"]), &["cold"]);
         assert_eq!(alarms, ["hot", "cold"]);
+        check_sender(hub);
         check_route(hub, &readings[2..]);
         check_runs(hub);
     }
