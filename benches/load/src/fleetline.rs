@@ -120,7 +120,7 @@ pub async fn start_binary(
     let context = serve(0, &mut servers, None)?.join("client");
     let client = connect(&context, &mut servers).await?;
     for number in 1..nodes {
-        let token = client.admin().create_join_token(Duration::from_secs(3600)).await?;
+        let token = client.admin().create_join_token(Duration::from_secs(3600), 0).await?;
         serve(number, &mut servers, Some(token))?;
     }
     let replicas = if nodes >= 3 { 3 } else { 1 };

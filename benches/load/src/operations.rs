@@ -232,7 +232,7 @@ async fn drain() -> Outcome<Moved> {
     let (bytes, node): (u64, NodeId) = held.max().ok_or("no nodes")?;
     forget(cluster.servers.root())?;
     let begun = Instant::now();
-    admin.change(ClusterChange::Drain(node)).await?;
+    admin.change(ClusterChange::Drain { node, fewer_replicas: true }).await?;
     wait_without(&cluster.client, node, || cluster.servers.check()).await?;
     Ok(Moved { bytes, took: begun.elapsed(), ..Moved::default() })
 }
@@ -270,7 +270,7 @@ async fn replace(partitions: u32, gib: u64, duration: Duration) -> Outcome<Moved
     let mut load = fleetline::load(&cluster.client, 1024)?;
     load.open(PUBLISHED, WARM_UP).await?;
     let calm = load.open(PUBLISHED, duration).await?;
-    let token = cluster.client.admin().create_join_token(OPERATION_TIMEOUT).await?;
+    let token = cluster.client.admin().create_join_token(OPERATION_TIMEOUT, 0).await?;
     cluster.servers.kill(2)?;
     let begun = Instant::now();
     fleetline::join(&mut cluster.servers, 3, &token)?;

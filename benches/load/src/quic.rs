@@ -33,7 +33,7 @@ const BUSY_PER_S: u32 = 5000;
 const PAYLOAD_BYTES: usize = 100;
 /// CPU time is noisy, so its cases have at least this many rounds.
 const CPU_ROUNDS_MIN: u32 = 3;
-/// A few handshakes of a large fleet never finish with release 0.4.0, so a device tries again after this time.
+/// A device whose handshake hasn't finished tries again after this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_ATTEMPTS: usize = 3;
 const ROUND_TRIP: Duration = Duration::from_millis(50);

@@ -19,7 +19,7 @@ use crate::episodes::{Episode, Episodes, Played};
 use crate::groups::GroupWorkload;
 use crate::leaders::watch_world;
 use crate::load::{Group, JOURNALLED, Progress, Shared, follow_bulk, send, send_journalled};
-use crate::mixed::{Mixed, is_before_release_0_4};
+use crate::mixed::Mixed;
 use crate::nemesis::Nemesis;
 use crate::observer::{Demands, Observer};
 use crate::pause::Pause;
@@ -169,7 +169,6 @@ impl Campaign {
         Ok(Demands {
             binary: self.binary.clone().map_or_else(fleetline_binary, Ok)?,
             replicas: self.replicas.min(self.nodes),
-            has_release_0_3: self.old_binary.as_deref().map_or(Ok(false), is_before_release_0_4)?,
             has_time_limits: self.has_time_limits,
         })
     }
@@ -318,8 +317,7 @@ struct Load {
     others: Vec<JoinHandle<()>>,
     read: Arc<Progress>,
     group: Arc<Group>,
-    /// `None` beside release 0.3.0, where a new stream doesn't survive a lost disk during its creation.
-    groups: Option<GroupWorkload>,
+    groups: GroupWorkload,
     stop_sending: watch::Sender<bool>,
     stop_reading: watch::Sender<bool>,
 }
@@ -378,11 +376,7 @@ impl Load {
         others.push(tokio::spawn(follow(client.clone(), JOURNALLED, journal(), reading.clone())));
         let pause = Duration::from_millis(500);
         others.push(tokio::spawn(look_on(client.clone(), journal(), pause, reading)));
-        let groups = if campaign.demands()?.has_release_0_3 {
-            None
-        } else {
-            Some(GroupWorkload::start(&shared, doors).await?)
-        };
+        let groups = GroupWorkload::start(&shared, doors).await?;
         Ok(Load {
             shared,
             senders,
@@ -418,9 +412,7 @@ impl Load {
         }
         reasons.invalid.extend(self.topics.verify().await);
         reasons.unknown.extend(devices::drain(&self.shared, doors).await.err());
-        if let Some(groups) = self.groups {
-            groups.finish(&campaign.report, &mut reasons).await?;
-        }
+        self.groups.finish(&campaign.report, &mut reasons).await?;
         let client = &self.shared.client;
         let ends = ends(client).await?;
         let read = wait_read(|| self.read.reached(&ends), || self.read.total()).await;

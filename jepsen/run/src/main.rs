@@ -171,7 +171,7 @@ struct RunArgs {
     /// The binary under test; the `fleetline` beside this program when missing.
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
-    /// The binary of an earlier release. A minority of the nodes runs it, and only a few of the episodes run.
+    /// The binary of an earlier release, 0.5.0 or later. A minority of the nodes runs it, and only a few of the episodes run.
     #[arg(long, value_name = "PATH")]
     old_binary: Option<PathBuf>,
     /// Skips the checks of availability, health and steady leaders, whose time limits an overloaded machine can't meet.

@@ -9,17 +9,6 @@ use std::path::{Path, PathBuf};
 
 use fleetline_local_cluster::LocalCluster;
 
-use crate::tools::run;
-
-/// Whether a binary is release 0.3.0 or earlier. Releases 0.3.0 and 0.4.0 print the version of their predecessor.
-///
-/// # Errors
-/// When the binary doesn't run.
-pub fn is_before_release_0_4(binary: &Path) -> io::Result<bool> {
-    let version = run(&[&*binary.to_string_lossy(), "--version"])?;
-    Ok(matches!(version.split_whitespace().nth(1), Some("0.1.0" | "0.2.0")))
-}
-
 /// Which nodes run the binary under test.
 pub struct Mixed {
     binary: PathBuf,

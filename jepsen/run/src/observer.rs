@@ -42,8 +42,6 @@ pub struct Demands {
     pub binary: PathBuf,
     /// The replicas of each partition.
     pub replicas: usize,
-    /// Whether some nodes run release 0.3.0, which promises less.
-    pub has_release_0_3: bool,
     /// Whether the checks that depend on the machine's speed apply.
     pub has_time_limits: bool,
 }
@@ -119,8 +117,8 @@ impl Observer {
         (0..cluster.len()).for_each(|place| observer.watch(cluster.node(place)));
         observer.tasks.spawn(probes::read_health(shared.clone()));
         observer.tasks.spawn(probes::count_replicas(shared.clone()));
-        for kind in Kind::promised(demands.has_release_0_3) {
-            observer.tasks.spawn(credentials::rotate(shared.clone(), *kind));
+        for kind in Kind::ALL {
+            observer.tasks.spawn(credentials::rotate(shared.clone(), kind));
         }
         Ok(observer)
     }
@@ -191,11 +189,8 @@ impl Observer {
     }
 
     fn results(&self) -> Vec<(&'static str, Result<(), Failure>)> {
-        let Demands { replicas, has_release_0_3, has_time_limits, .. } = self.shared.demands;
-        let kinds: Vec<&str> = Kind::promised(has_release_0_3)
-            .iter()
-            .flat_map(|kind| kind.checked_names(has_release_0_3))
-            .collect();
+        let Demands { replicas, has_time_limits, .. } = self.shared.demands;
+        let kinds: Vec<&str> = Kind::ALL.into_iter().flat_map(Kind::checked_names).collect();
         let observed = self.shared.observed.lock();
         let mut results =
             vec![("revocation", check_revocation(&observed, &kinds)), ("copies", check_copies(&observed))];

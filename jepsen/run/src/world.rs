@@ -394,7 +394,7 @@ impl World {
         self.wait_without(id, self.cluster.len() - 1)?;
         let phases = self.phases().since(&before);
         self.observer.iter().for_each(|observer| observer.forget(self.cluster.node(place)));
-        self.cluster.fleetline(&["cluster", "remove", &id.to_string()])?;
+        self.cluster.fleetline(&["cluster", "decommission", &id.to_string()])?;
         self.cluster.node(place).stop()?;
         empty_folder(self.cluster.node(place).folder())?;
         self.cluster.forget(place);

@@ -57,7 +57,7 @@ pub async fn run(arguments: &Arguments, report: &mut Report) -> Outcome<()> {
 
 async fn grow(cluster: &mut Cluster, partitions: u32) -> Outcome<()> {
     for number in NODES..NODES_MAX {
-        let token = cluster.client.admin().create_join_token(MOVE_TIMEOUT).await?;
+        let token = cluster.client.admin().create_join_token(MOVE_TIMEOUT, 0).await?;
         fleetline::join(&mut cluster.servers, number, &token)?;
     }
     wait_balanced(cluster, NODES_MAX, partitions).await

@@ -20,7 +20,7 @@ use fleetline_mqtt::QoS;
 use fleetline_session::{Event, Message, Session};
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -110,23 +110,20 @@ pub(super) async fn start(
     Ok(Topics { seen, publishers, readers, done })
 }
 
-/// Adapts the setting `mqtt` to this workload, as far as the hub's feature level allows.
+/// Adapts the setting `mqtt` to this workload.
 async fn configure(service: &mut Asker) -> Result<(), String> {
-    // The checker demands the order of each topic from a share, but a new hub's shares are work queues. Below feature level 3,
-    // shares always keep the order.
-    let mut setting = json!({ "sharedSubscriptions": "orderPerTopic" });
-    store_if_supported(service, &setting).await?;
-    // Health rightly warns of a backlog near this limit, whose default is below `BACKLOG_MAX`.
-    setting["maxQueuedMessages"] = json!(4 * BACKLOG_MAX);
-    store_if_supported(service, &setting).await
-}
-
-async fn store_if_supported(service: &mut Asker, setting: &Value) -> Result<(), String> {
+    let setting = json!({
+        // The checker demands the order of each topic from a share, but a new hub's shares are work queues.
+        "sharedSubscriptions": "orderPerTopic",
+        // Health rightly warns of a backlog near this limit, whose default is below `BACKLOG_MAX`.
+        "maxQueuedMessages": 4 * BACKLOG_MAX,
+    });
     loop {
-        let call = Call::new(Method::PUT, &["hub", "settings", "mqtt"]).json(setting).if_match("*");
+        let call = Call::new(Method::PUT, &["hub", "settings", "mqtt"]).json(&setting).if_match("*");
         match service.ask(call.map_err(|error| error.to_string())?).await {
-            Answer::Done(_) | Answer::Refused(StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST) => {
-                return Ok(());
+            Answer::Done(_) => return Ok(()),
+            Answer::Refused(status @ (StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST)) => {
+                return Err(format!("the hub refuses the setting mqtt with status {status}"));
             }
             Answer::Refused(_) | Answer::Unknown => sleep(Duration::from_millis(200)).await,
         }

@@ -169,10 +169,8 @@ impl Testbed<'_> {
         self.machine.network.borrow_mut().heal()
     }
 
-    /// Release 0.3.0 sometimes loses its leaders when syncs take a second, so mixed runs use only the shorter delay.
     pub(super) fn slow_all_disks(&mut self, turn: u64) -> io::Result<()> {
-        let is_mild = turn.is_multiple_of(2) || self.machine.old_binary.is_some();
-        let delay = Duration::from_millis(if is_mild { 300 } else { 1_000 });
+        let delay = Duration::from_millis(if turn.is_multiple_of(2) { 300 } else { 1_000 });
         self.all().into_iter().try_for_each(|place| self.intercept(place).delay_syncs(delay))?;
         self.hold_uniform(&format!("each sync of every node takes {delay:?}"))?;
         self.all().into_iter().try_for_each(|place| self.intercept(place).delay_syncs(Duration::ZERO))

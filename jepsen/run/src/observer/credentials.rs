@@ -58,29 +58,19 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// The kinds whose revocation is immediate. A node of release 0.3.0 learns of changed settings only later.
-    pub(super) fn promised(has_release_0_3: bool) -> &'static [Kind] {
-        use Kind::*;
-        if has_release_0_3 {
-            &[DeviceKey, MqttPassword]
-        } else {
-            &[
-                DeviceKey,
-                ReplacedDeviceKey,
-                MqttPassword,
-                ReplacedMqttPassword,
-                PolicyKey,
-                SignalRKey,
-                ClientCertificate,
-            ]
-        }
-    }
+    pub(super) const ALL: [Kind; 7] = [
+        Kind::DeviceKey,
+        Kind::ReplacedDeviceKey,
+        Kind::MqttPassword,
+        Kind::ReplacedMqttPassword,
+        Kind::PolicyKey,
+        Kind::SignalRKey,
+        Kind::ClientCertificate,
+    ];
 
     /// What is held open during a revocation. Each is checked under its own name, so that the check notices if it never opens.
-    fn channels(self, has_release_0_3: bool) -> &'static [(Channel, &'static str)] {
+    fn channels(self) -> &'static [(Channel, &'static str)] {
         match self {
-            // Release 0.3.0 checks a credential only at the head of a request.
-            _ if has_release_0_3 => &[],
             Kind::DeviceKey => &[
                 (Channel::DeviceRequest, "device key in an open request"),
                 (Channel::DeviceLink, "device key on an open AMQP link"),
@@ -99,8 +89,8 @@ impl Kind {
     }
 
     /// Its name and those of its channels.
-    pub(super) fn checked_names(self, has_release_0_3: bool) -> Vec<&'static str> {
-        self.channels(has_release_0_3).iter().map(|(_, name)| *name).chain([self.name()]).collect()
+    pub(super) fn checked_names(self) -> Vec<&'static str> {
+        self.channels().iter().map(|(_, name)| *name).chain([self.name()]).collect()
     }
 
     fn name(self) -> &'static str {
@@ -160,7 +150,7 @@ async fn open_everywhere(shared: &Shared, secret: &Secret, limit: Duration) -> V
     let owner = if secret.kind == Kind::PolicyKey { POLICY } else { secret.name.as_str() };
     let members = shared.members();
     let mut attempts = Vec::new();
-    for &(channel, kind) in secret.kind.channels(shared.demands.has_release_0_3) {
+    for &(channel, kind) in secret.kind.channels() {
         for (place, (&node, &addresses)) in members.iter().enumerate() {
             // A device's second connection would end its first, so the nodes take turns.
             if channel == Channel::DeviceLink && place != secret.number as usize % members.len() {
@@ -179,7 +169,7 @@ async fn open_everywhere(shared: &Shared, secret: &Secret, limit: Duration) -> V
 }
 
 fn has_each_channel(shared: &Shared, kind: Kind, open: &[HeldOpen]) -> bool {
-    let channels = kind.channels(shared.demands.has_release_0_3);
+    let channels = kind.channels();
     channels.iter().all(|(_, name)| open.iter().any(|held| held.credential.kind == *name))
 }
 
@@ -224,7 +214,7 @@ impl Secret {
 
     fn record_revocation(&self, shared: &Shared) {
         let returned = shared.now();
-        for kind in self.kind.checked_names(shared.demands.has_release_0_3) {
+        for kind in self.kind.checked_names() {
             let credential = Credential { kind, number: self.number };
             shared.observed.lock().revocations.push(Revocation { credential, returned });
         }
@@ -377,7 +367,7 @@ mod tests {
     fn open_connections_are_served_only_before_the_revocation() {
         let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
         let binary = fleetline_binary().unwrap();
-        let demands = Demands { binary, replicas: 1, has_release_0_3: false, has_time_limits: false };
+        let demands = Demands { binary, replicas: 1, has_time_limits: false };
         let node = cluster.node(0).addresses();
         let neighbor = Device::create(&cluster, "neighbor").unwrap();
         tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -410,7 +400,7 @@ mod tests {
     fn a_hub_that_accepts_a_replaced_key_is_found() {
         let mut cluster = LocalCluster::start(&ClusterOptions { nodes: 1, partitions: 1 }).unwrap();
         let binary = fleetline_binary().unwrap();
-        let demands = Demands { binary, replicas: 1, has_release_0_3: false, has_time_limits: false };
+        let demands = Demands { binary, replicas: 1, has_time_limits: false };
         let node = cluster.node(0).addresses();
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             let shared = Shared::new(&mut cluster, &demands, (vec![PartitionId(0)], 1)).unwrap();

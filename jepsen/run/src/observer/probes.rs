@@ -48,23 +48,21 @@ pub(super) async fn read_health(shared: Arc<Shared>) {
     loop {
         let from = shared.now();
         let output = shared.fleetline(&["cluster", "health", "--json"]).await;
-        let issues =
-            output.ok().and_then(|output| health_issues(&output.stdout, shared.demands.has_release_0_3));
+        let issues = output.ok().and_then(|output| health_issues(&output.stdout));
         shared.observed.lock().health.push(HealthReport { from, to: shared.now(), issues });
         sleep(HEALTH_INTERVAL).await;
     }
 }
 
 /// The issues in the output of `cluster health --json`, except those that no repair can end.
-pub fn health_issues(output: &[u8], has_release_0_3: bool) -> Option<Vec<(String, String)>> {
+pub fn health_issues(output: &[u8]) -> Option<Vec<(String, String)>> {
     let report: Value = serde_json::from_slice(output).ok()?;
     let issues = report["findings"].as_array()?.iter().map(|entry| {
         let text = |field: &str| entry["finding"][field].as_str().unwrap_or_default().to_owned();
         (text("id"), text("what"))
     });
-    // The first describes the machine. Release 0.3.0 reports the second for ten minutes after the last election.
-    let is_permanent = |id: &str| id == "memory-tight" || (has_release_0_3 && id == "leaders-lost");
-    Some(issues.filter(|(id, _)| !is_permanent(id)).collect())
+    // This issue describes the machine.
+    Some(issues.filter(|(id, _)| id != "memory-tight").collect())
 }
 
 /// Asks all nodes for their replicas, again and again.

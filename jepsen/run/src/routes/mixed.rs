@@ -54,7 +54,7 @@ pub struct FleetOptions {
     /// Checks only the accounts of the mixed fleet, and skips the run without odd devices.
     #[arg(long)]
     no_time_limits: bool,
-    /// Starts the mixed fleet's nodes with this binary of an earlier release. When senders wait, the nodes are upgraded one by one.
+    /// Starts the mixed fleet's nodes with this binary of an earlier release, 0.5.0 or later. When senders wait, the nodes are upgraded one by one.
     #[arg(long, value_name = "PATH", requires_all = ["mixed_fleet", "no_time_limits"])]
     pub(super) upgrade_from: Option<PathBuf>,
 }

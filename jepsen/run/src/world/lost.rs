@@ -141,7 +141,7 @@ impl World {
             let drawn = random.shuffled(&others);
             let [living, other, ..] = drawn.as_slice() else { break };
             let words = match random.below(3) {
-                0 => ["cluster", "remove", living, "--force"],
+                0 => ["cluster", "decommission", living, "--force"],
                 1 => ["cluster", "replace", living, &away],
                 _ => ["cluster", "replace", living, other],
             };

@@ -87,7 +87,7 @@ fn check_health(bed: &Testbed<'_>, counts_elections: bool) -> Result<(), String>
         .env("FLEETLINE_CONTEXT", bed.cluster.context())
         .output()
         .map_err(|error| error.to_string())?;
-    let mut issues = health_issues(&output.stdout, false).ok_or_else(|| {
+    let mut issues = health_issues(&output.stdout).ok_or_else(|| {
         format!("`cluster health` gives no report: {}", String::from_utf8_lossy(&output.stderr).trim())
     })?;
     issues.retain(|(id, _)| counts_elections || id != "leaders-lost");
