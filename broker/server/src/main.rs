@@ -218,7 +218,7 @@ fn main() -> ExitCode {
             Command::HubFile(command) => command.run(&arguments.context).await.map(|code| exit_code = code),
             Command::Recover(args) => recover::run(args).await,
             Command::Backup(command) => backup::run(&arguments.context, command, format).await,
-            Command::Restore(args) => restore::run(args, format).await,
+            Command::Restore(args) => restore::run(args).await,
             Command::Store(command) => store::run(command, format).await,
             Command::Cluster(command) => cluster::run(&arguments.context, command, format).await,
             Command::Verify(args) => args.run(&arguments.context).await.map(|code| exit_code = code),
