@@ -20,7 +20,6 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::names::check_device_id;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, issue};
-use fleetline_types::cause::Cause;
 use fleetline_updates::check_name;
 use fleetline_updates::plan::{Plan, Wait};
 use http::StatusCode;
@@ -529,9 +528,8 @@ fn final_detail(rollout: &Rollout, progress: &Progress) -> String {
 fn next_stage_detail(rollout: &Rollout, progress: &Progress) -> String {
     match (progress.reason_to_hold(&rollout.plan.stop), rollout.plan.wait_after(rollout.stage)) {
         (Some(reason), _) => format!("the next stage is on hold: {reason}"),
-        (None, Wait::Manual) => {
-            Cause::AwaitsOperator.attach("waiting for an operator to open the next stage")
-        }
+        // People read this text, so it has the phrase of `Cause::AwaitsOperator` without the tag.
+        (None, Wait::Manual) => "waiting for an operator to open the next stage".to_owned(),
         (None, Wait::For(_)) if progress.lacks_success() => {
             "the next stage is on hold: no device has succeeded".to_owned()
         }
