@@ -363,7 +363,7 @@ class Upgrade:
 
     def _check_paused_function(self) -> None:
         def has_issue() -> bool:
-            command = [self.hub.binary, "cluster", "health", "--context", self.hub.context]
+            command = [self.hub.binary, "cluster", "health", "--json", "--context", self.hub.context]
             return "function-paused" in subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
         until("the issue function-paused", has_issue, WAIT_S)
