@@ -229,6 +229,9 @@ impl NodeConditions {
 
     /// Asks a node for its disk's condition now. The last poll may be from before its restart.
     pub(super) async fn refresh_disk(&self, node: NodeId) {
+        if !self.control.view().nodes.contains_key(&node) {
+            return;
+        }
         match self.answer_of(node).await {
             Answer::Report(report) => drop(self.polled.lock().disks.insert(node, report.disk())),
             Answer::NotSent | Answer::Silence => drop(self.polled.lock().disks.remove(&node)),

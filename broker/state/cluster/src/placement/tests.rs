@@ -165,7 +165,7 @@ fn zones() {
         let zones: BTreeSet<&str> = placement.replicas.iter().map(|n| zone_of(&state, *n)).collect();
         assert_eq!(zones.len(), 3);
     }
-    assert_eq!(voters_without(&state, &BTreeSet::new(), &BTreeSet::new()).len(), 3);
+    assert_eq!(voters_without(&state, &BTreeSet::new(), &BTreeSet::new()).len(), 5);
 }
 
 /// A drained node is emptied, a lost one replaced, and not more moves than they held.

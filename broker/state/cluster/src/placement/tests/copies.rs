@@ -100,7 +100,7 @@ fn placements_follow_the_replication_factor() {
         assert_eq!(run(&mut state), (vec![replicas as usize], replicas as usize));
         check(&state, &BTreeSet::new());
         let voters = voters_without(&state, &nodes(&[1, 2, 3]), &BTreeSet::new());
-        assert_eq!(voters.len(), if replicas == 5 { 5 } else { 3 });
+        assert_eq!(voters.len(), 5, "five nodes have five voters at any factor");
     }
 }
 
