@@ -326,6 +326,7 @@ impl Partition {
     pub(super) fn back_up(&self) -> PartitionBackup {
         let log = self.log.lock();
         PartitionBackup {
+            is_renumbered: false,
             id: self.id,
             rows: self.store.rows(),
             committed: self.head().next,

@@ -15,6 +15,8 @@ use fleetline_devices::after_restore::documents::{self, DocumentKind};
 use fleetline_partition::{PartitionRenewal, Shifts};
 use fleetline_state::memory::MemState;
 use fleetline_state::{RowKey, StateBatch, StateError, StateStore};
+use fleetline_streams::StreamQuery;
+use fleetline_streams::after_restore::MovingRecords;
 use fleetline_types::{LogIndex, Offset, PartitionId};
 
 use super::{MemoryHub, MemoryOptions};
@@ -26,6 +28,7 @@ pub struct PartitionBackup {
     pub(super) rows: Vec<(RowKey, Bytes)>,
     /// The records before this offset can keep their offsets.
     pub(super) committed: Offset,
+    pub(super) is_renumbered: bool,
     pub(super) last_entry: u64,
     pub(super) bodies: BTreeMap<LogIndex, Bytes>,
 }
@@ -36,12 +39,24 @@ impl PartitionBackup {
         PartitionBackup { committed: Offset(first), ..self }
     }
 
+    /// Makes a restore move the whole stream without a gap. A hub that was recovered below feature level 4 has such streams.
+    pub fn renumbered(self) -> PartitionBackup {
+        PartitionBackup { is_renumbered: true, ..self }
+    }
+
     /// Converts the rows, except for the offsets inside documents, which need the shifts of all partitions.
     fn renewed(&self, shifts: &mut Shifts, now_ms: u64) -> Result<MemState, StateError> {
         let store = MemState::new();
         write_rows(&store, self.rows.clone())?;
         let wishes = Wishes { now_ms, last_entry: self.last_entry, ..Wishes::default() };
-        PartitionRenewal::new(self.id, wishes).restore(&store, shifts, self.committed, now_ms)?;
+        let mut renewal = PartitionRenewal::new(self.id, wishes);
+        if self.is_renumbered {
+            let head = StreamQuery::new(&store, self.id).head()?;
+            let moving = MovingRecords { offsets: head.start..head.next, leaves_gap: false };
+            renewal.in_place(&store, shifts.choose(self.id, &moving, now_ms))?;
+        } else {
+            renewal.restore(&store, shifts, self.committed, now_ms)?;
+        }
         Ok(store)
     }
 }

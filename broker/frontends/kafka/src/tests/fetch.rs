@@ -451,7 +451,7 @@ async fn a_position_from_before_a_renumbering_leads_to_the_oldest_record() {
     let mut position = 2;
     for retained in [4, 3] {
         world.hub.advance(1000);
-        world = restored(&world, &[world.hub.back_up(named)]);
+        world = restored(&world, &[world.hub.back_up(named).renumbered()]);
         let mut client = world.client("service").await;
         let (start, end) = start_and_end(&mut client, "alarms").await;
         assert!(start > position && end - start == retained);
@@ -471,7 +471,7 @@ async fn a_position_from_before_a_renumbering_leads_to_the_oldest_record() {
 async fn a_position_from_before_a_renumbering_reaches_the_end_of_an_empty_stream() {
     let original = World::new();
     let named = original.stream("alarms").await;
-    let world = restored(&original, &[original.hub.back_up(named)]);
+    let world = restored(&original, &[original.hub.back_up(named).renumbered()]);
     let mut client = world.client("service").await;
     let (start, end) = start_and_end(&mut client, "alarms").await;
     assert!(start > 2 && end == start);
