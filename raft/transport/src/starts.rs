@@ -150,12 +150,6 @@ impl StartHistory {
         Incarnation { disk: self.disk.clone(), start: Some((number, nonce)) }
     }
 
-    /// The number and nonce from which an earlier release must continue, if the directory is rolled back.
-    pub fn newest(&self) -> (u64, &str) {
-        let newest = if self.is_retired() { &self.floor } else { &self.current };
-        (newest.number, &newest.nonce)
-    }
-
     /// The last admitted start of each peer.
     pub fn seen(&self) -> &BTreeMap<u64, String> {
         &self.seen
