@@ -8,7 +8,11 @@ use crate::CliError;
 
 /// Fails if a node of the hub runs a release before 0.5.0, and says how to upgrade it.
 pub(crate) fn check(release: &Release) -> Result<(), CliError> {
-    let has_old_node = release.level < LEVEL_MIN && release.known.iter().any(|(_, known)| *known < LEVEL_MIN);
+    // A later node doesn't connect to old nodes. During a full stop, it still lists the levels with which they last ran.
+    let may_have_old_peers = ["0.2.0", "0.3.0", "0.5.0"].contains(&release.version.as_str());
+    let has_old_node = may_have_old_peers
+        && release.level < LEVEL_MIN
+        && release.known.iter().any(|(_, known)| *known < LEVEL_MIN);
     // Release 0.1.0 reports neither its version nor any level.
     if !has_old_node && !release.version.is_empty() {
         return Ok(());
@@ -28,12 +32,14 @@ mod tests {
 
     #[test]
     fn only_a_hub_with_an_old_node_is_refused() {
-        let table: [(&str, u32, &[u32], bool); 7] = [
+        let table: [(&str, u32, &[u32], bool); 8] = [
             ("", 0, &[], false),
             ("0.3.0", 4, &[4, 4], false),
             ("0.5.0", 4, &[5, 4], false),
             ("0.5.0", 2, &[5, 5], true),
             ("0.6.0", 5, &[6, 5], true),
+            // The first node of an upgrade with a full stop.
+            ("0.6.0", 4, &[4, 4, 4], true),
             // A node that has just joined hasn't announced its level yet.
             ("0.6.0", 6, &[6, 1], true),
             // A node that can't apply its log knows no members.

@@ -9,7 +9,7 @@ pub fn level_too_low(node: NodeId, level: u32) -> Finding {
     let what = format!(
         "the hub is at feature level {level}, and this release serves clients only from level {LEVEL_MIN} on"
     );
-    let todo = "the level rises by itself once a majority of the nodes runs this release, so stop the other nodes and start them \
+    let todo = "the level rises by itself once a majority of the nodes runs this release, so restart the other nodes \
                 with it. If they run release 0.5.0, `fleetline cluster upgrade finish` is enough";
     Finding { node: Some(node.0), ..Finding::new("feature-level-too-low", State::Unavailable, what, todo) }
 }
