@@ -118,7 +118,7 @@ pub(super) async fn rotate(shared: Arc<Shared>, kind: Kind) {
         if let (Ok(node), 2) = (&node, valid.len()) {
             let open = open_everywhere(&shared, &valid[0], open_within).await;
             // An overloaded machine needs the longer limit.
-            open_within = if has_each_channel(&shared, kind, &open) { OPEN_WITHIN } else { ANSWER_WITHIN };
+            open_within = if has_each_channel(kind, &open) { OPEN_WITHIN } else { ANSWER_WITHIN };
             if valid[0].revoke(&shared, *node).await.is_ok() {
                 valid[0].record_revocation(&shared);
                 let shared = shared.clone();
@@ -168,9 +168,8 @@ async fn open_everywhere(shared: &Shared, secret: &Secret, limit: Duration) -> V
     join_all(attempts).await.into_iter().flatten().collect()
 }
 
-fn has_each_channel(shared: &Shared, kind: Kind, open: &[HeldOpen]) -> bool {
-    let channels = kind.channels();
-    channels.iter().all(|(_, name)| open.iter().any(|held| held.credential.kind == *name))
+fn has_each_channel(kind: Kind, open: &[HeldOpen]) -> bool {
+    kind.channels().iter().all(|(_, name)| open.iter().any(|held| held.credential.kind == *name))
 }
 
 async fn try_everywhere(shared: &Shared, secrets: impl Iterator<Item = &Secret>) {
@@ -386,7 +385,7 @@ mod tests {
                     shared.observed.lock().logins.clear();
                     use_all(&shared, open).await;
                     let logins = std::mem::take(&mut shared.observed.lock().logins);
-                    for (_, name) in kind.channels(false) {
+                    for (_, name) in kind.channels() {
                         let login = logins.iter().find(|login| login.credential.kind == *name);
                         assert_eq!(login.map(|login| login.was_accepted), Some(is_valid), "{name}");
                     }
@@ -406,7 +405,7 @@ mod tests {
             let shared = Shared::new(&mut cluster, &demands, (vec![PartitionId(0)], 1)).unwrap();
             shared.nodes.lock().insert(1, node);
             for kind in [Kind::ReplacedDeviceKey, Kind::ReplacedMqttPassword] {
-                assert!(Kind::promised(false).contains(&kind));
+                assert!(Kind::ALL.contains(&kind));
                 let secret = working_secret(&shared, node, kind).await;
                 secret.revoke(&shared, node).await.unwrap();
                 secret.record_revocation(&shared);
