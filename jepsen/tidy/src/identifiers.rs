@@ -1,7 +1,6 @@
 //! Identifiers in product code use standard terms, not words that only this project uses.
 //!
-//! Comments and string literals are skipped, so stored names can stay in attributes. Released names belong in a
-//! `compat.rs`, which is not checked.
+//! Comments and string literals are skipped, so stored names can stay in attributes.
 
 use crate::Problem;
 
@@ -18,36 +17,22 @@ const AVOIDED: &[(&str, &str)] = &[
     ("heir", "successor"),
 ];
 
-/// Released names that are used outside a `compat.rs`: how the paths of their files begin, and the names.
-const RELEASED: &[(&str, &[&str])] = &[
-    ("broker/access/src/oidc.rs", &["judge", "judge_client", "said"]),
-    ("broker/frontends/listener/src/", &["judges", "tiers"]),
-    ("broker/hub/src/cluster.rs", CLUSTER_TRAIT),
-    ("broker/hub/src/memory", &["tier_calls"]),
-    ("broker/hub/src/memory/node.rs", CLUSTER_TRAIT),
-    ("broker/hub/src/settings.rs", &["judges"]),
-    ("broker/node/src/hub/forwarding.rs", CLUSTER_TRAIT),
-    ("broker/state/devices/src/lib.rs", &["said_scopes"]),
-    ("protocol/iothub/src/errors/code.rs", &["OperationNotAvailableInCurrentTier"]),
-];
-/// The names in the required methods of the released trait `Cluster`.
-const CLUSTER_TRAIT: &[&str] = &["Tier", "call_tier", "serve_tier", "tier"];
+/// Names that a public protocol dictates.
+const PROTOCOL_NAMES: &[&str] = &["OperationNotAvailableInCurrentTier"];
 
 /// Reports each identifier with an avoided word in the Rust file at `path`.
 pub fn check(path: &str, text: &str) -> Vec<Problem> {
     let is_product = PRODUCT.iter().any(|folder| path.starts_with(folder)) && !path.contains("/tests");
-    if !is_product || path.ends_with("/compat.rs") {
+    if !is_product {
         return Vec::new();
     }
-    let is_released =
-        |name: &str| RELEASED.iter().any(|(start, names)| path.starts_with(start) && names.contains(&name));
     let mut problems = Vec::new();
     let (mut rest, mut line) = (text, 1);
     while !rest.is_empty() {
         let (token, after) = rest.split_at(token_length(rest));
         if token.chars().all(is_name)
             && let Some((word, instead)) = avoided_word(token)
-            && !is_released(token)
+            && !PROTOCOL_NAMES.contains(&token)
         {
             let message = format!("`{token}`: instead of {word:?}, write: {instead}");
             problems.push(Problem::new(path, line, message));
@@ -140,10 +125,9 @@ mod tests {
     }
 
     #[test]
-    fn released_names_are_allowed_only_in_their_files() {
-        assert_eq!(lines("broker/hub/src/settings.rs", "judges\njudge\n"), [2]);
-        assert_eq!(lines("broker/hub/src/other.rs", "judges\n"), [1]);
-        for path in ["broker/hub/src/compat.rs", "broker/hub/tests/a.rs", "jepsen/a/src/b.rs"] {
+    fn tests_and_names_of_protocols_are_exempt() {
+        assert_eq!(lines("protocol/a/src/b.rs", "OperationNotAvailableInCurrentTier\nCurrentTier\n"), [2]);
+        for path in ["broker/hub/tests/a.rs", "jepsen/a/src/b.rs"] {
             assert_eq!(lines(path, "judge\n"), [0; 0], "{path}");
         }
     }

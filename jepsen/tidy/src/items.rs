@@ -9,40 +9,19 @@ pub(crate) struct Number {
     pub(crate) value: String,
 }
 
-/// The documentation and attributes above a line.
-#[derive(Default)]
-struct Above {
-    meaning: Vec<String>,
-    attributes: String,
-}
-
-impl Above {
-    /// Takes the line if it is one of these.
-    fn take(&mut self, line: &str) -> bool {
-        if let Some(text) = line.strip_prefix("///") {
-            self.meaning.push(text.trim().replace("[`", "`").replace("`]", "`"));
-        } else if line.starts_with("#[") {
-            self.attributes.push_str(line);
-        } else {
-            return false;
-        }
-        true
-    }
-}
-
-/// The public constants of a source text, except for deprecated constants.
+/// The public constants of a source text.
 ///
 /// A value that is not a decimal integer is an error, so that no table can lack a row.
 pub(crate) fn numbers(text: &str) -> Result<Vec<Number>, String> {
-    let mut above = Above::default();
+    let mut comment = Vec::new();
     let mut found = Vec::new();
-    for line in text.lines().map(str::trim) {
-        if above.take(line) {
+    for line in text.lines().map(str::trim).filter(|line| !line.starts_with("#[")) {
+        if let Some(text) = line.strip_prefix("///") {
+            comment.push(text.trim().replace("[`", "`").replace("`]", "`"));
             continue;
         }
-        let Above { meaning, attributes } = std::mem::take(&mut above);
-        let is_constant = line.starts_with("pub const ") && !line.starts_with("pub const fn ");
-        if !is_constant || attributes.contains("deprecated") {
+        let meaning = std::mem::take(&mut comment);
+        if !line.starts_with("pub const ") || line.starts_with("pub const fn ") {
             continue;
         }
         let value = line
@@ -74,11 +53,11 @@ mod tests {
     #[test]
     fn constants() {
         let text = "/// Most,\n/// in bytes.\npub const A: usize = 262_144;\nconst B: u8 = 1;\n\
-            /// Old.\n#[deprecated(note = \"x\")]\npub const C: u8 = 2;\npub const D: i64 = -4_096;\n\
+            /// Two.\n#[allow(unused)]\npub const C: u8 = 2;\npub const D: i64 = -4_096;\n\
             pub const fn e() {}\n";
         let found: Vec<_> =
             numbers(text).unwrap().into_iter().map(|number| (number.meaning, number.value)).collect();
         let of = |meaning: &str, value: &str| (meaning.to_owned(), value.to_owned());
-        assert_eq!(found, [of("Most, in bytes.", "262,144"), of("", "−4,096")]);
+        assert_eq!(found, [of("Most, in bytes.", "262,144"), of("Two.", "2"), of("", "−4,096")]);
     }
 }

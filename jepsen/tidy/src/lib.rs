@@ -6,13 +6,14 @@
 //! - [`source`]: module headers, file size, leftovers, and what deterministic code may not call.
 //! - [`secrets`]: no derived `Debug` prints a key or a password.
 //! - [`settings_reads`]: credentials are checked only with confirmed settings.
+//! - [`feature_gates`]: only apply asks for a feature that every running hub has.
 //! - [`manifest`]: arrows between crates point downward; licence and lints are the workspace's.
 //! - [`targets`]: every test is compiled into a test executable.
 //! - [`imports`]: no import cycle in a crate has more than three modules.
 //! - [`impl_spread`]: the methods of a type are in few files.
 //! - [`links`]: relative links in documents lead somewhere.
 //! - [`written`]: tables of the manual are those of the source; `main.rs` writes them.
-//! - [`word_budget`]: the guides of the manual and the releases in the changelog stay short.
+//! - [`word_budget`]: the guides of the manual stay short.
 //! - [`code_map`]: every crate is in the code map.
 //! - [`citations`]: what a comment cites can be read.
 //! - [`error_codes`]: every error code that the broker uses has a description.
@@ -25,6 +26,7 @@
 pub mod citations;
 pub mod code_map;
 pub mod error_codes;
+pub mod feature_gates;
 pub mod identifiers;
 pub mod impl_spread;
 pub mod imports;

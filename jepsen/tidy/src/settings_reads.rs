@@ -1,16 +1,14 @@
 //! Product code confirms settings and checks credentials only through `broker/hub/src/confirmed.rs`.
 //!
-//! The underlying functions are public, because releases have them. They accept settings of any age, so calling them directly would
+//! The underlying functions accept settings of any age, so calling them directly would
 //! bring back the forgotten confirmation.
 
 use crate::Problem;
 
 /// Texts that bypass the confirmed types.
-const BYPASSES: [&str; 17] = [
+const BYPASSES: [&str; 15] = [
     ".refresh_settings()",
     ".sync_settings()",
-    "settings_lease::confirm",
-    "are_confirmed(",
     " authenticate_service(",
     " verify_service(",
     " verify_for_path(",
@@ -26,20 +24,17 @@ const BYPASSES: [&str; 17] = [
     "login::device_login",
 ];
 
-/// The definitions and implementations of those functions, and the forwarders for earlier releases.
-const HOMES: [&str; 5] = [
+/// The definitions and implementations of those functions.
+const HOMES: [&str; 4] = [
     "broker/access/",
     "broker/hub/src/confirmed.rs",
     "broker/hub/src/memory/",
     "broker/node/src/hub/forwarding.rs",
-    "broker/runtime/src/settings.rs",
 ];
 
 /// Reports each bypass in the Rust file at `path`, apart from its tests.
 pub fn check(path: &str, text: &str) -> Vec<Problem> {
-    let is_exempt = HOMES.iter().any(|home| path.starts_with(home))
-        || path.contains("/tests")
-        || path.ends_with("compat.rs");
+    let is_exempt = HOMES.iter().any(|home| path.starts_with(home)) || path.contains("/tests");
     if !path.starts_with("broker/") || is_exempt {
         return Vec::new();
     }

@@ -1,8 +1,8 @@
 //! The whole tree is tidy.
 
 use fleetline_tidy::{
-    Problem, citations, code_map, error_codes, identifiers, impl_spread, imports, links, manifest, secrets,
-    settings_reads, source, targets, terms, tree, word_budget, written,
+    Problem, citations, code_map, error_codes, feature_gates, identifiers, impl_spread, imports, links,
+    manifest, secrets, settings_reads, source, targets, terms, tree, word_budget, written,
 };
 
 /// Reads all files that end with `suffix`; fewer than `least` means that the walk missed the tree.
@@ -87,10 +87,17 @@ fn the_manual_is_within_its_word_budget() {
 }
 
 #[test]
-fn each_release_in_the_changelog_is_within_its_word_budget() {
-    let path = "CHANGELOG.md";
-    let text = std::fs::read_to_string(tree::root().join(path)).unwrap();
-    assert_tidy(word_budget::check_changelog(path, &text, word_budget::RELEASE_WORDS_MAX));
+fn only_apply_asks_for_features_that_every_hub_has() {
+    let features = feature_gates::of_every_hub(
+        &std::fs::read_to_string(tree::root().join(feature_gates::PATH)).unwrap(),
+    );
+    assert!(features.iter().any(|name| name == "LargeSettings"), "{features:?}");
+    assert_tidy(
+        read(".rs", 100)
+            .iter()
+            .flat_map(|(path, text)| feature_gates::check(path, text, &features))
+            .collect(),
+    );
 }
 
 /// Documents use standard terms. The generated pages bring in the help texts, options and metrics.
