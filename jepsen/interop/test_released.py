@@ -1,6 +1,5 @@
-"""Tests of `released.py`: how it applies the list of differences, and how it shares today's installation."""
+"""Tests of `released.py` and `released_manual.py`: the list of differences, the shared installation, and names."""
 
-import argparse
 import json
 import shutil
 import tempfile
@@ -8,6 +7,7 @@ import unittest
 from pathlib import Path
 
 import released
+import released_manual
 from harness import installation
 from released import FAILED, PASSED, SKIPPED, Difference, Outcome
 
@@ -23,7 +23,7 @@ job node_packages node "$node_pins" --ignore-scripts
 
 
 def statuses(*outcomes: Outcome, is_chosen: bool = True) -> list[tuple[str, str]]:
-    listed = {"go.old": Difference("a wrong result", fails_with="found 2")}
+    listed = {"go.old": Difference(fails_with="found 2", upgrade_step="Counts")}
     return [(one.status, one.name) for one in released.compare(list(outcomes), listed, lambda _: is_chosen)]
 
 
@@ -44,26 +44,31 @@ class Differences(unittest.TestCase):
         for name in ("go.old", "go.*"):
             self.assertEqual(statuses(Outcome(SKIPPED, name, "no Go")), [(SKIPPED, name)])
 
-    def test_the_tables_name_recorded_releases(self) -> None:
-        self.assertLessEqual({*released.differences(), *released.QUICK, *released.CONFLICTS}, set(released.commits()))
-        listed = [one for cases in released.differences().values() for one in cases.values()]
-        self.assertTrue(all(one.reason and one.fails_with for one in listed))
+    def test_each_difference_has_an_upgrade_step(self) -> None:
+        unreleased = (released.ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1]
+        for name, difference in released.differences().items():
+            self.assertIn(f"\n#### {difference.upgrade_step}\n", unreleased, name)
+            self.assertTrue(difference.fails_with, name)
 
 
-class Selections(unittest.TestCase):
-    def selections(self, release="0.4.0", only=(), skip=(), quick=False):
-        return released.Run(release, argparse.Namespace(only=only, skip=skip, quick=quick)).selections()
+class Names(unittest.TestCase):
+    REFERENCE = """## fleetline
+| [`hub`](#fleetline-hub) | Manages `--nothing`. |
+### fleetline hub top
+| `-y, --yes` | Confirms. Unlike `--force`, it asks. |
+| `--output FORMAT` | The format.<br>`table`<br>`json`: One line.<br>Default: `table` |
+| `STEP` | The step.<br>`finish`: Ends it. |
+"""
 
-    def test_conflicting_cases_get_separate_runs(self) -> None:
-        skip, only = (f"--{option}=topics.auth_service.reconnects" for option in ("skip", "only"))
-        self.assertEqual(self.selections(), [[skip], [only]])
-        self.assertEqual(self.selections(only=["topics"], skip=["go"]), [["--only=topics", "--skip=go", skip], [only]])
+    def test_a_reference_has_commands_flags_and_values(self) -> None:
+        top = ["", " -y", " --yes", " --output", " --output table", " --output json", " finish"]
+        expected = {"fleetline", *(f"fleetline hub top{rest}" for rest in top)}
+        self.assertEqual(released_manual.commands(self.REFERENCE), expected)
 
-    def test_other_selections_get_one_run(self) -> None:
-        self.assertEqual(self.selections(release="0.3.0"), [[]])
-        self.assertEqual(self.selections(quick=True), [[]])
-        self.assertEqual(self.selections(only=["reconnects"]), [["--only=reconnects"]])
-        self.assertEqual(self.selections(skip=["reconnects"]), [["--skip=reconnects"]])
+    def test_a_manual_has_variables_and_make_targets(self) -> None:
+        page = "Set `FLEETLINE_A=1` or FLEETLINE_B_C, not `FLEETLINE_*`. Run `make run`, and make sure.\nmake test\n"
+        expected = {"FLEETLINE_A", "FLEETLINE_B_C", "make run", "make test"}
+        self.assertEqual(released_manual.variables_and_targets(page), expected)
 
 
 class Sharing(unittest.TestCase):
@@ -99,7 +104,7 @@ class Sharing(unittest.TestCase):
     def test_packages_are_shared_only_with_all_pins(self) -> None:
         self.assertEqual({path.name for path in (self.folder / "old/interop").iterdir()}, {"venv", "java"})
         self.assertEqual(self.read("old/interop/venv/lib/a.py"), "a")
-        self.assertEqual(self.read("old/interop/venv/.pins"), "a==1 b==1 c==1\n")
+        self.assertEqual(self.read("old/interop/venv/.pins"), "c==1 b==1 a==1 new==1")
 
     def test_a_search_finds_the_files_of_apps_and_debian_packages(self) -> None:
         self.write("today/interop/apps/go/handler.so", "today")

@@ -51,9 +51,6 @@ def share(today: Path, release: Path, pins: dict[str, str]) -> None:
             _share_folder(source, target)
         else:
             shutil.copy(source, target)
-        if wanted:
-            # The script of release 0.3.0 compares the whole text.
-            (target / ".pins").write_text(wanted + "\n", encoding="utf-8")
 
 
 def use_todays_workers(today: Path, release: Path) -> None:
