@@ -9,12 +9,12 @@ PEERS ?= 1
 SEED ?= 1
 MINUTES ?= 10
 TARGET ?= all
-FROM ?= 0.4.0
+FROM ?= 0.5.0
 PROGRAMS = fleetline fleetline-load
 DEBUG = "$${CARGO_TARGET_DIR:-target}/debug"
 
 .PHONY: help run test test-all test-release setup binary test-tools fmt lint loom sim mutation-tests chaos fuzz interop \
-  optimized trial bench deny package upgrade zoo provers
+  optimized trial bench deny package upgrade
 
 help: ## Shows this list.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /  make \1\t/' | expand -t 24
@@ -56,8 +56,8 @@ test: setup ## Runs the quick tests. With PART, runs the quick and slower tests 
 test-all: setup ## Runs the CI suite: `make test`, the slower tests, clients in all languages, the linters and the type checkers.
 	@.ci/test test all
 
-test-release: setup ## Adds WebAssembly, the slowest tests, all planted bugs, real upgrades, cargo deny, a chaos run and the packages.
-	@.ci/test test all release
+test-release: setup ## Adds the slowest tests. With PART, runs only these: PART=rust|crates|clients|console|memory|chaos|upgrades|packages|released|released-slow|planted-bugs
+	@.ci/test $(if $(PART),$(addprefix release:,$(PART)),test all release)
 
 deny: ## Checks licenses, bans, sources and advisories of all dependencies.
 	@.ci/deny
@@ -92,16 +92,12 @@ bench: optimized ## Runs benchmarks: make bench WHAT=core|mqtt|quic|topics|live|
 package: ## Builds and tests binaries for x86-64 and ARM64, Debian packages and a container image in target/package. BINARY=… uses an existing binary. PGO=1 adds profile-guided optimization.
 	@packaging/package.sh "$(BINARY)"
 
-upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.4.0
+upgrade: setup ## Upgrades three nodes of an earlier release under load, with its real binary: make upgrade FROM=0.5.0
 	@.ci/supervise.py packaging/upgrade.sh "$(FROM)"
-
-# Former target names.
-zoo: mutation-tests
-provers: test-tools
 
 fmt: ## Formats the source.
 	@cargo fmt --all
 
 # With --all-targets, each target that has no tests would be checked a second time, as a benchmark.
-lint: setup ## Lints the Rust source, and checks it against the API of each release.
+lint: setup ## Lints the Rust source.
 	@.ci/cargo clippy --workspace --lib --bins --tests --examples -- -D warnings
