@@ -90,7 +90,7 @@ restore:
 recover:
   enabled: false
   pod: 0
-  # More flags for `fleetline recover`, for example ["--keep-level"].
+  # More flags for `fleetline recover`.
   extraArgs: []
 
 service:

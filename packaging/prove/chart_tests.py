@@ -451,9 +451,9 @@ class Backups(unittest.TestCase):
         self.assertEqual(volume["persistentVolumeClaim"]["claimName"], "data-hub-fleetline-2")
 
     def test_recovery_takes_more_flags(self) -> None:
-        values = {"recover": {"enabled": True, "extraArgs": ["--keep-level"]}}
+        values = {"recover": {"enabled": True, "extraArgs": ["--config=a.toml"]}}
         job = pod(render(values, cluster(0, (0,))), "Job")
-        self.assertEqual(main_container(job)["args"], ["recover", "--yes", "--keep-level"])
+        self.assertEqual(main_container(job)["args"], ["recover", "--yes", "--config=a.toml"])
 
     def test_long_release_names(self) -> None:
         objects = render(RESTORE, release="r" * 53)
