@@ -84,12 +84,7 @@ fn decode(format: Decode, body: &[u8], birth: Option<&Birth>, seen: &mut Seen) {
         record: RecordRef { device: b"spBv1.0/g/NDATA/e", body, ..RecordRef::default() }.alone().unwrap(),
     };
     let mut outputs = Vec::new();
-    rules.evaluate_with(
-        &message,
-        Inputs { birth, ..Inputs::default() },
-        &mut outputs,
-        &mut Counts::default(),
-    );
+    rules.evaluate(&message, Inputs { birth, ..Inputs::default() }, &mut outputs, &mut Counts::default());
     let [output] = &outputs[..] else { panic!("a message has {} outputs", outputs.len()) };
     match &output.defect {
         Some(reason) => {

@@ -6,8 +6,9 @@ use fleetline_iothub::model::{self, Device, IfMatch, parse_etag, parse_if_match,
 use fleetline_iothub::mqtt_login;
 use fleetline_iothub::names::{Identity, check_device_id, check_message_id};
 use fleetline_iothub::sas::{SasKey, SasToken, generate_token};
-use fleetline_iothub::time::{format_time, parse_time};
+use fleetline_iothub::time::format_time;
 use fleetline_iothub::topics::{DeviceTopic, Subscription, parse_filter, parse_publish, write_filter};
+use fleetline_values::parse_time;
 
 use crate::{Seen, Target};
 
@@ -128,10 +129,10 @@ fn names(text: &str, seen: &mut Seen) {
 }
 
 fn times(text: &str, seen: &mut Seen) {
-    let found = parse_time(text);
+    let found = parse_time(text).ok();
     seen.note("time", &found.is_some());
     if let Some(ms) = found {
-        assert_eq!(parse_time(&format_time(ms)), Some(ms), "{text} is {}", format_time(ms));
+        assert_eq!(parse_time(&format_time(ms)), Ok(ms), "{text} is {}", format_time(ms));
     }
 }
 

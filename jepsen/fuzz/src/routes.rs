@@ -37,7 +37,7 @@ fn rules(data: &[u8], seen: &mut Seen) {
         record: record.alone().unwrap(),
     };
     let mut outputs = Vec::new();
-    rules.evaluate(&message, None, &mut outputs, &mut Counts::default());
+    rules.evaluate(&message, fleetline_routes::Inputs::default(), &mut outputs, &mut Counts::default());
     seen.count("outputs", outputs.len());
     let template = Template::parse(&template).ok();
     for output in &outputs {

@@ -206,7 +206,8 @@ fn control(data: &[u8], seen: &mut Seen) {
 /// Whatever the state, placement can be planned, and what it plans can be decided.
 fn plan(state: &ControlState, input: &mut Input<'_>) {
     let lost: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|_| input.below(4) == 0).collect();
-    for change in placement::plan(state, &lost, 4) {
+    let seen = placement::Observations { lost: lost.clone(), ..Default::default() };
+    for change in placement::plan(state, &seen, 4) {
         let mut next = state.clone();
         let command = ControlCommand::SetPlacement {
             partition: change.partition,
@@ -216,7 +217,7 @@ fn plan(state: &ControlState, input: &mut Input<'_>) {
         let reply = next.apply(&command, &mut StateBatch::default());
         assert!(!matches!(reply, ControlReply::Refused(_)), "{command:?}: {reply:?}");
     }
-    let voters = placement::control_voters(state, &lost, &BTreeSet::new());
+    let voters = placement::control_voters(state, &lost, &BTreeSet::new(), &BTreeSet::new());
     assert!(voters.iter().all(|node| state.nodes.contains_key(node)));
     let observed = reconcile::Observed::default();
     let desired: Vec<NodeId> = voters.iter().copied().collect();
@@ -260,6 +261,7 @@ fn control_command(input: &mut Input<'_>) -> ControlCommand {
             expires: TimestampMs(input.number()),
             now: TimestampMs(input.number()),
         },
+        17 if input.flag() => ControlCommand::RaiseWithoutRouting { to: input.number() as u32 },
         17 => ControlCommand::RaiseFeatureLevel { to: input.number() as u32 },
         18 if input.flag() => ControlCommand::SetReplicas { replicas: input.number() as u32 % 9 },
         18 => ControlCommand::SetRetention { time_ms: input.number(), bytes: input.number() },

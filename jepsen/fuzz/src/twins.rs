@@ -115,10 +115,6 @@ fn queries(data: &[u8], seen: &mut Seen) {
         "deviceId": "d1", "version": 7, "tags": { "a": { "b": 5 }, "x": null },
         "properties": { "reported": { "t": 20.5, "list": [1, "a"] }, "desired": {} },
     });
-    match query::parse(text) {
-        Ok(query) => seen.note("query", &(query.matches(&row), &query)),
-        Err(error) => seen.note("refused", &error),
-    }
     if let Ok(statement) = query::Statement::parse(text) {
         let projected = statement.project(&row);
         assert!(serde_json::from_str::<Value>(&projected).is_ok(), "{text}");
