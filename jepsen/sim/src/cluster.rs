@@ -219,11 +219,6 @@ impl Cluster {
         }
     }
 
-    /// The feature level that a recovery finds. At level 1 it moves whole streams, and otherwise it leaves gaps.
-    pub(crate) fn recovery_level(&self) -> u32 {
-        if self.options.seed.is_multiple_of(4) { 1 } else { fleetline_types::FEATURE_LEVEL }
-    }
-
     /// Starts the node at `node_index`, unless it is decommissioned.
     pub(crate) async fn start(&self, node_index: u64) -> Result<(), String> {
         if self.decommissioned.borrow().contains(&self.node(node_index).id) {

@@ -18,7 +18,7 @@ use fleetline_iothub::bag::internal::{KAFKA_NULL_VALUE, KAFKA_NULLS};
 use fleetline_native::HubError;
 use fleetline_partition::{CompactionPolicy, Compactor, RetentionPolicy};
 use fleetline_types::streams::Compaction;
-use fleetline_types::{Feature, Offset, PartitionId, ProducerId};
+use fleetline_types::{Offset, PartitionId, ProducerId};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -140,10 +140,6 @@ async fn compact(cluster: Rc<Cluster>, node_index: u64) {
         let Some(replica) = running.partition(PARTITION) else { continue };
         known = known.filter(|compactor| Arc::ptr_eq(compactor.partition(), &replica));
         let compactor = known.get_or_insert_with(|| Compactor::new(replica.clone()));
-        if replica.group().is_leader() {
-            let raised = replica.follow_level(Feature::Compaction.level());
-            let _done_or_not = timeout(REQUEST_TIMEOUT, raised).await;
-        }
         let _done_or_not = timeout(REQUEST_TIMEOUT, compactor.run(policy, || async { true })).await;
         // A release must also be safe while the last step isn't flushed.
         if rng.below(2) == 0 {

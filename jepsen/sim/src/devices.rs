@@ -178,6 +178,17 @@ impl Clients {
         None
     }
 
+    /// Waits until some replica has the identity, and returns its ETag there.
+    async fn stored_etag(&self, key: &DeviceKey) -> u64 {
+        loop {
+            let mut replicas = (0..self.count()).filter_map(|node_index| self.replica(node_index));
+            if let Some(row) = replicas.find_map(|replica| replica.devices().device(key).ok()?) {
+                return row.etag;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+
     /// Creates the devices, and starts all clients.
     pub(crate) async fn start(&self) -> Vec<JoinHandle<()>> {
         let mut tasks = Vec::new();
@@ -208,6 +219,10 @@ impl Clients {
             while let Answer::NotDone | Answer::Unknown = self.change(&mut rng, Op::Bulk(bulk.clone())).await
             {
             }
+        }
+        for key in (0..self.devices()).map(Clients::key) {
+            let etag = self.stored_etag(&key).await;
+            self.history.borrow_mut().first_etags.insert(service::identity_name(&key), etag);
         }
         if self.cluster.options.large_twin {
             tasks.push(tokio::task::spawn_local(large::run(self.clone())));

@@ -320,9 +320,9 @@ impl SimNode {
             (false, false) => Past::Unknown,
         };
         let all = self.is_alone.get();
-        let only_copies = fleetline_log::OnlyCopies { all, accepts_loss: true, ..Default::default() };
-        let open = |disk, clock, options| SegLog::open_with(disk, clock, options, &only_copies);
-        let opened = open(Arc::new(self.disk.borrow().clone()), Arc::new(clock), options).map_err(text)?;
+        options.only_copies = fleetline_log::OnlyCopies { all, accepts_loss: true, ..Default::default() };
+        let opened =
+            SegLog::open(Arc::new(self.disk.borrow().clone()), Arc::new(clock), options).map_err(text)?;
         self.forgotten.set(false);
         self.starts.set(self.starts.get() + 1);
         self.history.borrow_mut().begin(&format!("disk{}", self.id.0), self.starts.get());

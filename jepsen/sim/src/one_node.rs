@@ -124,7 +124,7 @@ impl Hub<'_> {
         for clients in self.clients {
             // Entries that wait for an election aren't applied, so the stop can't flush them.
             let Ok((_, leader)) = clients.leader() else { return Ok(()) };
-            if !matches!(tokio::time::timeout(REQUEST_TIMEOUT, leader.barrier()).await, Ok(Ok(()))) {
+            if !matches!(tokio::time::timeout(REQUEST_TIMEOUT, leader.read_barrier()).await, Ok(Ok(()))) {
                 return Ok(());
             }
         }

@@ -12,14 +12,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_cluster::placement::{control_voters, plan};
+use fleetline_cluster::placement::{Observations, control_voters, plan};
 use fleetline_cluster::reconcile::{Observed, ReconcileStep, next_step};
 use fleetline_cluster::removal_check::{self, Departure, Seen};
 use fleetline_cluster::{ControlCommand, ControlReply, ControlState, Member, Placement};
 use fleetline_raft_driver::Driver;
 use fleetline_raft_group::GroupStatus;
 use fleetline_state::StateBatch;
-use fleetline_types::{GroupId, NodeId, PartitionId, situation};
+use fleetline_types::{FEATURE_LEVEL, GroupId, NodeId, PartitionId, situation};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -70,10 +70,11 @@ fn bootstrap(cluster: &Cluster) {
             client_address: format!("c{}", node.id.0),
             peer_address: format!("p{}", node.id.0),
             zone: String::new(),
-            feature_level: 1,
+            feature_level: FEATURE_LEVEL,
         };
         propose(cluster, &add);
     }
+    propose(cluster, &ControlCommand::RaiseFeatureLevel { to: FEATURE_LEVEL });
     let placed = cluster.placement.borrow().clone();
     for (partition, nodes) in placed {
         let replicas = nodes.into_iter().collect();
@@ -163,9 +164,9 @@ fn remaining_nodes(cluster: &Cluster, state: &ControlState) -> u64 {
 /// The periodic work of the control group's leader: it places replicas, and chooses the group's voters.
 fn place_replicas(cluster: &Cluster, control: &mut BTreeSet<NodeId>) {
     let state = cluster.control.borrow().clone();
-    let lost = BTreeSet::new();
-    *control = control_voters(&state, control, &lost);
-    for change in plan(&state, &lost, MOVES_MAX) {
+    let seen = Observations::default();
+    *control = control_voters(&state, control, &seen.lost, &seen.down);
+    for change in plan(&state, &seen, MOVES_MAX) {
         let partition = change.partition;
         let replicas = change.replicas;
         let expected_epoch = change.expected_epoch;
@@ -276,7 +277,7 @@ pub(crate) async fn settle(cluster: &Cluster, partition: PartitionId) -> Result<
         let placement = cluster.control.borrow().placements[&partition].clone();
         if lost.is_none()
             && !placement.in_motion()
-            && plan(&cluster.control.borrow(), &BTreeSet::new(), MOVES_MAX).is_empty()
+            && plan(&cluster.control.borrow(), &Observations::default(), MOVES_MAX).is_empty()
         {
             return Ok(());
         }

@@ -167,7 +167,7 @@ pub struct Options {
     pub scenario: Option<Scenario>,
     /// Whether each replica must always be able to start from its flushed state. Needs disks that aren't damaged.
     pub check_flushes: bool,
-    /// Whether partitions are raised to feature level 3, and get indexes, job results and assignments.
+    /// Whether partitions get indexes, job results and assignments.
     pub fleet_state: bool,
     /// Jobs, configurations, rollouts and registrations, in place of everything else.
     pub fleet_services: bool,

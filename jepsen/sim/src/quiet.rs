@@ -6,7 +6,7 @@ use std::time::Duration;
 use fleetline_log::NodeLog;
 use fleetline_partition::RetentionPolicy;
 use fleetline_runs::{RunCommit, TriggerState};
-use fleetline_types::{Feature, GroupId, LogIndex, PartitionId};
+use fleetline_types::{GroupId, LogIndex, PartitionId};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
@@ -60,7 +60,6 @@ async fn store_ticks(cluster: &Cluster, partition: PartitionId) -> LogIndex {
 /// Returns `None` while the leader changes.
 async fn tick(cluster: &Cluster, partition: PartitionId) -> Option<LogIndex> {
     let leader = cluster.replica(cluster.leader(partition)?, partition)?;
-    leader.follow_level(Feature::Workflows.level()).await.ok()?;
     let epoch = leader.commit_runs(&RunCommit::claim(leader.group().leader().1)).await.ok()?.epoch;
     let triggers = vec![TriggerState { workflow: "app/tick".to_owned(), state: vec![1; TICK_BYTES].into() }];
     leader.commit_runs(&RunCommit { epoch, number: 1, triggers, ..RunCommit::default() }).await.ok()?;

@@ -12,7 +12,7 @@ use fleetline_log::NodeLog;
 use fleetline_node::NodeError;
 use fleetline_node::steps::{Journal, Replica, ReplicaStores, TakeOver};
 use fleetline_raft_group::{SpareEntries, unapplied_damage};
-use fleetline_types::{GroupId, LogId, PartitionId, situation};
+use fleetline_types::{FEATURE_LEVEL, GroupId, LogId, PartitionId, situation};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -127,8 +127,7 @@ async fn attempt(cluster: &Cluster, node: &SimNode, stores: &Stores, files: &Fil
         journal: &SimJournal { files, power: &stores.store },
         clock: &cluster.clock(node.id.0 - 1),
         partitions: cluster.options.partitions,
-        cluster_level: cluster.recovery_level(),
-        level_afterward: cluster.recovery_level(),
+        cluster_level: FEATURE_LEVEL,
         others_continue: false,
     };
     take_over.run_alone(&replicas).await.map_err(text)?;

@@ -24,9 +24,9 @@ use fleetline_env::real::RealClock;
 use fleetline_env::{Clock, Disk, OpenMode};
 use fleetline_log::{LogOptions, SegLog, WriterMode};
 use fleetline_node::steps::{NewerAccess, Restored, copy_rows};
-use fleetline_snapshot::{Chunk, Part, SnapshotError, SnapshotReader};
+use fleetline_snapshot::{Chunk, SnapshotError, SnapshotReader};
 use fleetline_state::KeyKind;
-use fleetline_types::{FEATURE_LEVEL, GroupId, NodeId, Offset, PartitionId, TimestampMs, situation};
+use fleetline_types::{GroupId, NodeId, Offset, PartitionId, TimestampMs, situation};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -252,7 +252,7 @@ fn restore_node(
             },
         );
         let last_entry = copied.map_err(text)?.last.index.0;
-        restored.partition(state, partition, Some(newer), last_entry, FEATURE_LEVEL).map_err(text)?;
+        restored.partition(state, partition, Some(newer), last_entry).map_err(text)?;
     }
     disk.remove(Path::new(FILE)).map_err(text)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -270,7 +270,7 @@ fn open(disk: &MemDisk, bytes: &[u8]) -> Result<SnapshotReader, String> {
     drop(disk.remove(path));
     let file = disk.open(path, OpenMode::CreateNew).map_err(|error| error.to_string())?;
     file.write_at(0, &[IoSlice::new(bytes)]).map_err(|error| error.to_string())?;
-    SnapshotReader::verified(path, &file, Part::Whole).map_err(|error| error.to_string())
+    SnapshotReader::verified(path, &file).map_err(|error| error.to_string())
 }
 
 /// Checks that a restored partition has the acknowledged records, and accepts new records. The lost hub has issued the

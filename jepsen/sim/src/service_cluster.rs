@@ -15,7 +15,7 @@ use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::sas::{SasKey, generate_token};
 use fleetline_node::steps::document_kinds;
 use fleetline_runtime::Services;
-use fleetline_types::{FEATURE_LEVEL, PartitionId};
+use fleetline_types::PartitionId;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -70,7 +70,6 @@ impl Cluster {
             events_flow: true,
             ..MemoryOptions::default()
         });
-        hub.raise_level(FEATURE_LEVEL);
         Cluster::of_hub(hub, services, options)
     }
 

@@ -1,11 +1,11 @@
-//! A node's background work besides consensus. It flushes its state, writes checkpoints, expires silent members, trims
-//! streams, and releases log entries.
+//! A node's background work besides consensus. It raises feature levels, flushes its state, writes checkpoints, expires silent
+//! members, trims streams, and releases log entries.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use fleetline_partition::{Partition, RetentionPolicy};
-use fleetline_types::situation;
+use fleetline_types::{FEATURE_LEVEL, situation};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
@@ -33,6 +33,9 @@ async fn run_node_upkeep(cluster: Rc<Cluster>, streams: Vec<StreamClients>, node
         let Some(running) = cluster.node(node_index).running() else { continue };
         cluster.node(node_index).record_log_initialized();
         for partition in running.partitions() {
+            if partition.group().is_leader() {
+                let _done_or_not = timeout(RELEASE_TIMEOUT, partition.follow_level(FEATURE_LEVEL)).await;
+            }
             // If this fails, the next round removes the expired members.
             let _done_or_not = timeout(RELEASE_TIMEOUT, partition.expire_members()).await;
         }

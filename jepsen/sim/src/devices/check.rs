@@ -42,7 +42,8 @@ pub(crate) fn check(history: &History, replica: &Replica, exact: bool) -> Result
             response: Response::Is(*version, value.clone()),
         });
         let promise = if name.starts_with("twin") { "P9" } else { "P10" };
-        check_register(&ops).map_err(|error| format!("{promise}: {name}: {error}"))?;
+        let first = history.first_etags.get(name).copied().unwrap_or(1);
+        check_register(first, &ops).map_err(|error| format!("{promise}: {name}: {error}"))?;
     }
     sessions(history)?;
     records(history, replica)?;
@@ -215,7 +216,8 @@ fn commands(history: &History, replica: &Replica) -> Result<(), String> {
         let may_be = match outcome {
             Outcome::Success => settled_as(Settle::Complete).count() > 0,
             Outcome::Rejected => settled_as(Settle::Reject).count() > 0,
-            Outcome::DeliveryCountExceeded => settled_as(Settle::Abandon).count() >= 10,
+            // A delivery counts if it was abandoned, and also if its lock has expired.
+            Outcome::DeliveryCountExceeded => history.deliveries_max(id) >= DELIVERIES_MAX as usize,
             Outcome::Expired => true,
             Outcome::Purged => false,
         };
@@ -365,6 +367,10 @@ mod tests {
             ("P13", |_, replica| replica.ended[0].1 = Outcome::Rejected),
             ("P13", |_, replica| replica.waiting.push("a".into())),
             ("P13", |_, replica| replica.waiting.clear()),
+            ("P13", |_, replica| {
+                replica.waiting.clear();
+                replica.ended.push(("b".into(), Outcome::DeliveryCountExceeded));
+            }),
             ("P13", |_, replica| replica.waiting.push("b".into())),
             ("P13", |history, _| history.settled.push(history.settled[0].clone())),
             ("P13", |history, _| history.settled[0].how = Settle::Reject),

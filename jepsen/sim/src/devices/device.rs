@@ -31,13 +31,21 @@ async fn receive_command(clients: &Clients, rng: &mut Rng) {
     let from_ms = clients.now_ms();
     let auth_version = row.auth_version;
     let lock = LockCommand { key: key.clone(), auth_version, token: token.clone(), lock_ms: LOCK_MS };
-    let Answer::Done { reply, .. } = clients.change(rng, Op::LockCommand(lock)).await else { return };
+    let reply = match clients.change(rng, Op::LockCommand(lock)).await {
+        Answer::Done { reply, .. } => reply,
+        Answer::Unknown => {
+            *clients.history.borrow_mut().unknown_locks.entry(key.device).or_default() += 1;
+            return;
+        }
+        Answer::Refused(_) | Answer::NotDone => return,
+    };
     let Some(command) = reply.command else { return };
     let id = command.message_id;
     {
         let mut history = clients.history.borrow_mut();
         let span = history.span(invoked);
         let ms = (from_ms, clients.now_ms());
+        history.receivers.insert(id.clone(), key.device.clone());
         history.locked.push(Locked { id: id.clone(), token: token.clone(), span, ms });
     }
     let given_back = clients.cluster.options.given_back;

@@ -1,4 +1,4 @@
-//! The replicated state of fleet management under faults: job steps, assignments, indexes, and the upgrade to their level.
+//! The replicated state of fleet management under faults: job steps, assignments and indexes.
 //!
 //! Two workers run the same jobs, and read their position from any replica, so they often propose a step twice. Each device must
 //! still be changed once for each job. `watch/fleet.rs` checks indexes and counts while this runs.
@@ -14,12 +14,11 @@ use fleetline_devices::{
 };
 use fleetline_state::StateError;
 use fleetline_twins::Section;
-use fleetline_types::Feature;
 use serde_json::json;
 use tokio::task::{JoinHandle, spawn_local};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{Answer, Clients, REQUEST_TIMEOUT};
+use super::{Answer, Clients};
 use crate::account::DEVICE_PREFIX;
 use crate::rng::Rng;
 use crate::watch::fleet::{DECLARED, VALUES};
@@ -49,7 +48,7 @@ fn steps_done(position: Option<&DocumentRow>) -> u64 {
     position.and_then(|row| row.value.first_chunk()).map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-/// Creates the devices at feature level 1, and starts the workers.
+/// Creates the devices, and starts the workers.
 pub(super) async fn start(clients: &Clients) -> Vec<JoinHandle<()>> {
     let mut rng = clients.rng(2600);
     let create =
@@ -89,18 +88,11 @@ async fn run_jobs(clients: Clients, number: u64) {
     }
 }
 
-/// Proposes random changes. The first changes come before the partition has reached the level.
+/// Proposes random changes.
 async fn change_fleet(clients: Clients) {
     let mut rng = clients.rng(2610);
-    let upgrade_ms = clients.now_ms() + rng.below(2000);
     while !clients.stopped() {
         sleep(Duration::from_millis(rng.below(40))).await;
-        if clients.now_ms() >= upgrade_ms
-            && let Some(leader) =
-                clients.cluster.leader(clients.partition).and_then(|node_index| clients.replica(node_index))
-        {
-            let _raised_or_not = timeout(REQUEST_TIMEOUT, leader.follow_level(Feature::Fleet.level())).await;
-        }
         let op = any_change(&mut rng);
         clients.change(&mut rng, op).await;
     }

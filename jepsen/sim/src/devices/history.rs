@@ -81,6 +81,8 @@ pub(crate) struct History {
     pub(crate) job_steps: u64,
     /// The operations on twins and identities, by register name.
     pub(crate) registers: BTreeMap<String, Vec<RegisterOp>>,
+    /// The ETag with which each identity was created, by register name. Twins start at version 1.
+    pub(crate) first_etags: BTreeMap<String, u64>,
     pub(crate) opened: Vec<Opened>,
     pub(crate) used: Vec<Used>,
     pub(crate) disabled: Vec<Disabled>,
@@ -93,12 +95,22 @@ pub(crate) struct History {
     /// Commands, by id; `true` when their sending was acknowledged.
     pub(crate) commands: BTreeMap<String, bool>,
     pub(crate) locked: Vec<Locked>,
+    /// The device of each command that was locked, by the command's id.
+    pub(crate) receivers: BTreeMap<String, String>,
+    /// The number of lock requests with an unknown outcome, by device. Each may have been a delivery.
+    pub(crate) unknown_locks: BTreeMap<String, usize>,
     pub(crate) settled: Vec<Settled>,
     /// Wills of sessions that were closed, and whether they are to be sent.
     pub(crate) wills: BTreeMap<String, bool>,
 }
 
 impl History {
+    /// The most deliveries that a command can have had.
+    pub(crate) fn deliveries_max(&self, id: &str) -> usize {
+        let unknown = self.receivers.get(id).and_then(|device| self.unknown_locks.get(device));
+        self.locked.iter().filter(|locked| locked.id == id).count() + unknown.unwrap_or(&0)
+    }
+
     /// The next tick.
     pub(crate) fn tick(&mut self) -> u64 {
         self.tick += 1;

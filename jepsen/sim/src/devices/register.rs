@@ -48,11 +48,11 @@ impl RegisterOp {
     }
 }
 
-/// Checks one register, which begins at version 1 with an empty value.
-pub(crate) fn check_register(ops: &[RegisterOp]) -> Result<(), String> {
-    let values = one_value_a_version(ops)?;
+/// Checks one register, which begins at the version `first` with an empty value.
+pub(crate) fn check_register(first: u64, ops: &[RegisterOp]) -> Result<(), String> {
+    let values = one_value_a_version(first, ops)?;
     for op in ops {
-        let found = writer(ops, op)?;
+        let found = writer(first, ops, op)?;
         if let (Some(writer), Some(completed)) = (found, op.span.completed)
             && writer.span.invoked > completed
         {
@@ -60,15 +60,18 @@ pub(crate) fn check_register(ops: &[RegisterOp]) -> Result<(), String> {
         }
         refusal(ops, op)?;
     }
-    versions_are_written(ops, &values)?;
-    real_time(ops)
+    versions_are_written(first, ops, &values)?;
+    real_time(first, ops)
 }
 
-fn one_value_a_version(ops: &[RegisterOp]) -> Result<BTreeMap<u64, String>, String> {
-    let mut values = BTreeMap::from([(1, String::new())]);
+fn one_value_a_version(first: u64, ops: &[RegisterOp]) -> Result<BTreeMap<u64, String>, String> {
+    let mut values = BTreeMap::from([(first, String::new())]);
     let mut versions = BTreeMap::new();
     for op in ops {
         let Response::Is(version, value) = &op.response else { continue };
+        if *version < first {
+            return Err(format!("{op:?}, but the first version is {first}"));
+        }
         let known = values.entry(*version).or_insert_with(|| value.clone());
         if known != value {
             return Err(format!("version {version} is {known} and {value}"));
@@ -81,9 +84,13 @@ fn one_value_a_version(ops: &[RegisterOp]) -> Result<BTreeMap<u64, String>, Stri
 }
 
 /// The write whose value an operation observed. A write observes its own value.
-fn writer<'a>(ops: &'a [RegisterOp], seen: &'a RegisterOp) -> Result<Option<&'a RegisterOp>, String> {
+fn writer<'a>(
+    first: u64,
+    ops: &'a [RegisterOp],
+    seen: &'a RegisterOp,
+) -> Result<Option<&'a RegisterOp>, String> {
     let Response::Is(version, value) = &seen.response else { return Ok(None) };
-    if *version == 1 {
+    if *version == first {
         return Ok(None);
     }
     let wrote =
@@ -129,8 +136,12 @@ fn refusal(ops: &[RegisterOp], refused: &RegisterOp) -> Result<(), String> {
 }
 
 /// Each version up to the last must come from a separate write.
-fn versions_are_written(ops: &[RegisterOp], values: &BTreeMap<u64, String>) -> Result<(), String> {
-    let last = values.keys().next_back().copied().unwrap_or(1);
+fn versions_are_written(
+    first: u64,
+    ops: &[RegisterOp],
+    values: &BTreeMap<u64, String>,
+) -> Result<(), String> {
+    let last = values.keys().next_back().copied().unwrap_or(first);
     let mut acknowledged: Vec<u64> =
         ops.iter().filter(|op| op.is_write()).filter_map(RegisterOp::version).collect();
     let count = acknowledged.len();
@@ -140,25 +151,25 @@ fn versions_are_written(ops: &[RegisterOp], values: &BTreeMap<u64, String>) -> R
         return Err("two writes were acknowledged with one version".to_owned());
     }
     let unknown = ops.iter().filter(|op| op.is_write() && op.response == Response::Unknown).count() as u64;
-    let missing = last - 1 - acknowledged.len() as u64;
+    let missing = last - first - acknowledged.len() as u64;
     if missing <= unknown {
         Ok(())
     } else {
         Err(format!(
-            "of {last} versions {missing} have no acknowledged write, and only {unknown} writes have an unknown outcome"
+            "up to version {last}, {missing} versions have no acknowledged write, and only {unknown} writes have an unknown outcome"
         ))
     }
 }
 
 /// An operation that ended before another began also precedes it in the order of versions.
-fn real_time(ops: &[RegisterOp]) -> Result<(), String> {
+fn real_time(first: u64, ops: &[RegisterOp]) -> Result<(), String> {
     let mut ended: Vec<(u64, u64)> =
         ops.iter().filter_map(|op| Some((op.span.completed?, op.version()?))).collect();
     ended.sort_unstable();
     let mut begun: Vec<&RegisterOp> = ops.iter().filter(|op| op.version().is_some()).collect();
     begun.sort_unstable_by_key(|op| op.span.invoked);
     let mut position = 0;
-    let mut highest = 1;
+    let mut highest = first;
     for op in begun {
         while position < ended.len() && ended[position].0 < op.span.invoked {
             highest = highest.max(ended[position].1);
@@ -204,10 +215,11 @@ mod tests {
     /// Overlapping operations may go either way, and an unknown write may have been done.
     #[test]
     fn valid_histories_pass() {
-        check_register(&[read((1, 2), 1, "")]).unwrap();
-        check_register(&[write((1, 4), "a", Some(1), 2), read((2, 3), 2, "a"), read((2, 3), 1, "")]).unwrap();
-        check_register(&[write((1, 0), "a", None, 0), read((5, 6), 2, "a"), refused((3, 4), 1)]).unwrap();
-        check_register(&[write((1, 0), "a", None, 0), write((3, 4), "b", None, 3), read((5, 6), 3, "b")])
+        check_register(1, &[read((1, 2), 1, "")]).unwrap();
+        check_register(1, &[write((1, 4), "a", Some(1), 2), read((2, 3), 2, "a"), read((2, 3), 1, "")])
+            .unwrap();
+        check_register(1, &[write((1, 0), "a", None, 0), read((5, 6), 2, "a"), refused((3, 4), 1)]).unwrap();
+        check_register(1, &[write((1, 0), "a", None, 0), write((3, 4), "b", None, 3), read((5, 6), 3, "b")])
             .unwrap();
     }
 
@@ -234,7 +246,7 @@ mod tests {
             ),
         ];
         for (what, ops) in table {
-            assert!(check_register(&ops).is_err(), "{what}");
+            assert!(check_register(1, &ops).is_err(), "{what}");
         }
     }
 }

@@ -60,7 +60,6 @@ impl Cluster {
         if options.seed % 4 == 3 {
             hub.put(MQTT.name, r#"{"sharedSubscriptions":"workQueue"}"#.to_owned());
         }
-        hub.release.lock().level = fleetline_types::FEATURE_LEVEL;
         Cluster::of_hub(hub, options)
     }
 

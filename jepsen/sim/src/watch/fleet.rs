@@ -32,7 +32,7 @@ pub(super) fn check(store: &dyn StateStore, partition: PartitionId) -> Result<()
         };
         rows.extend(found.into_iter().map(|(key, row)| (kind, key, row)));
         if rows.is_empty() {
-            // Below feature level 3.
+            // A new partition has no index rows before its first rise.
             return Ok(());
         }
     }
