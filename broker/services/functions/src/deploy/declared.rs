@@ -66,7 +66,23 @@ impl Wanted {
             former_rules::refuse_removed(settings)
                 .map_err(|error| ResourceError::invalid("settings", error))?;
         }
+        former_rules::check_named(&wanted.former_rules)
+            .map_err(|error| ResourceError::invalid("compatibility", error))?;
         Ok(wanted)
+    }
+
+    /// The active archive, if the entry has the same source.
+    fn deployed(&self, manifest: &Manifest) -> Option<BlobRef> {
+        let archive = &manifest.active()?.archive;
+        (archive.sha256 == self.source.sha256).then(|| archive.clone())
+    }
+
+    /// Whether the entry's settings are written for rules that the `active` version no longer has. Under today's rules they could
+    /// move a binding, so only a deployment can apply them.
+    fn brings_back_former_rules(&self, manifest: &Manifest, active: Option<&StoredApp>) -> bool {
+        !self.former_rules.is_empty()
+            && active.is_some_and(|active| active.has_level_6_rules)
+            && self.settings.as_ref().is_some_and(|settings| *settings != listed_settings(manifest))
     }
 
     fn deployment(&self) -> Change {
@@ -168,11 +184,11 @@ impl Deployer {
         load(core, Candidate { app, folder, settings, disabled, change, previous }, hubs).await
     }
 
-    async fn apply(&self, app: &str, wanted: &Wanted, is_deployed: bool) -> Result<(), FunctionsError> {
+    /// Applies an entry. With an archive, it deploys a new version.
+    async fn apply(&self, app: &str, wanted: &Wanted, upload: Option<BlobRef>) -> Result<(), FunctionsError> {
         let core = &self.core;
         let conflict = || FunctionsError::Conflict(app.to_owned());
-        if !is_deployed {
-            let upload = wanted.upload().ok_or_else(conflict)?;
+        if let Some(upload) = upload {
             let archive = ArchiveFile::download(&*core.devices, app, &upload, &core.options.scratch).await?;
             self.deploy_edited(app, archive, wanted.deployment(), &|manifest| {
                 wanted.edit_for_deployment(manifest)
@@ -222,7 +238,18 @@ impl Resources for Deployer {
     async fn list(&self, _from: &str) -> ResourceResult<Listing> {
         let mut listing = Listing::default();
         for app in manifest::all(&*self.core.cluster).into_keys() {
-            listing.entries.extend(self.read(&app).await?.map(|stored| (app.clone(), stored.value)));
+            let Some((manifest, stored)) = self.find(&app).await? else { continue };
+            let Some(version) = manifest.active() else { continue };
+            let mut entry = describe(&manifest, &version.archive.sha256);
+            if let Some(stored) = stored {
+                former_rules::name_in_export(
+                    &mut entry,
+                    &stored,
+                    &manifest.settings,
+                    &EventHubs::current(&self.core),
+                );
+            }
+            listing.entries.push((app, entry));
         }
         Ok(listing)
     }
@@ -245,15 +272,12 @@ impl Resources for Deployer {
         if manifest.keys != before.keys && manifest.keys.count() > APP_KEYS_MAX {
             return Err(ResourceError::invalid("keys", format!("an app has at most {APP_KEYS_MAX} keys")));
         }
-        let deployed = before
-            .active()
-            .map(|version| version.archive.clone())
-            .filter(|blob| blob.sha256 == wanted.source.sha256);
+        let deployed = wanted.deployed(&before);
         let after = describe(&manifest, &wanted.source.sha256);
         if deployed.is_none() || after["settings"] != entry.before()["settings"] {
             let active = stored.take();
             let previous = active.as_ref().map(|active| (active, &before.settings));
-            let change = if deployed.is_some() {
+            let change = if deployed.is_some() && !wanted.brings_back_former_rules(&before, active.as_ref()) {
                 Change::Settings
             } else {
                 wanted.edit_for_deployment(&mut manifest);
@@ -279,8 +303,13 @@ impl Resources for Deployer {
 
     async fn write(&self, entry: Entry<'_>) -> ResourceResult<()> {
         let wanted = Wanted::read(entry.value)?;
-        let is_deployed = entry.before()["source"]["sha256"] == wanted.source.sha256;
-        self.apply(entry.name, &wanted, is_deployed).await.map_err(failed)
+        let upload = if entry.before()["source"]["sha256"] == wanted.source.sha256 {
+            let (manifest, active) = self.find(entry.name).await?.unwrap_or_default();
+            wanted.deployed(&manifest).filter(|_| wanted.brings_back_former_rules(&manifest, active.as_ref()))
+        } else {
+            Some(wanted.upload().ok_or_else(|| failed(FunctionsError::Conflict(entry.name.to_owned())))?)
+        };
+        self.apply(entry.name, &wanted, upload).await.map_err(failed)
     }
 
     async fn delete(&self, name: &str, _current: &Stored) -> ResourceResult<()> {

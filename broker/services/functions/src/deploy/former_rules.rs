@@ -14,8 +14,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use fleetline_bindings::placement::event_hub;
 use fleetline_expression::time::reformat;
 use fleetline_runtime::health::{Finding, issue};
+use fleetline_types::Feature;
 use fleetline_values::parse_bool;
 use fleetline_worker::Binding;
+use serde_json::Value as Json;
 
 use super::event_hubs::{self, EventHubs, Resolver, TELEMETRY, Target, Targets, Use};
 use super::loading::Change;
@@ -52,6 +54,36 @@ pub(super) fn refuse_removed(settings: &Settings) -> Result<(), FunctionsError> 
         "the app setting {name} no longer exists, because all apps follow Azure's rules; leave it out, and edit the bindings \
          that `fleetline cluster health` names, if any"
     )))
+}
+
+/// Refuses a hub file's former rules if no release has had them.
+pub(super) fn check_named(named: &Settings) -> Result<(), FunctionsError> {
+    match named.get(COMPATIBILITY).map(String::as_str) {
+        None | Some("azure" | "classic" | "inherited") => Ok(()),
+        Some(other) => {
+            Err(FunctionsError::Invalid(format!("must be azure, classic or inherited, not {other:?}")))
+        }
+    }
+}
+
+/// Names the former rules in the exported `entry` of a version with outdated bindings, so that they keep their meaning in another hub.
+pub(super) fn name_in_export(entry: &mut Json, stored: &StoredApp, settings: &Settings, hubs: &EventHubs) {
+    if outdated(stored, settings, hubs).is_empty() {
+        return;
+    }
+    entry["compatibility"] = if stored.has_azure_rules { "azure" } else { "classic" }.into();
+    if let Some(value) = settings.get(NAME_FIRST) {
+        entry["settings"][NAME_FIRST] = value.as_str().into();
+    }
+}
+
+/// Keeps the successor of a classic version classic on nodes of release 0.5.0, as long as the hub can have such nodes. With Azure's
+/// rules, they would let a body choose the sender.
+pub(super) fn keep_classic_on_old_nodes(new: &mut StoredApp, previous: &StoredApp, level: u32) {
+    if new.has_level_6_rules && !previous.has_azure_rules && !Feature::BodyExpressions.is_enabled_at(level) {
+        new.has_azure_rules = false;
+        new.has_later_triggers = true;
+    }
 }
 
 /// The settings after `given` has replaced `current`.
@@ -393,7 +425,7 @@ fn sender_expression(
         binding.is("blob") && binding.is_output() && text.to_ascii_lowercase().contains("{rand-guid");
     let difference = format!("the body of a message could choose {{{name}}}, which now always is the sender");
     let edit = format!(
-        "replace {{{expression}}} with {{SystemProperties.iothub-connection-{property}}} for the sender, or with {{$body.{name}}} for the field of the body"
+        "replace {{{expression}}} with {{SystemProperties.iothub-connection-{property}}} for the sender, or with {{$body.{name}}} for the field of the body, which needs `fleetline cluster upgrade finish`"
     );
     Some(Outdated {
         sender: (!is_random).then(|| expression.to_owned()),
@@ -455,4 +487,24 @@ fn classic_format(format: &str) -> Option<String> {
         rest = after;
     }
     (reformat(SAMPLE, format).ok() != reformat(SAMPLE, &out).ok()).then_some(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_classic_app_stays_classic_for_old_nodes_until_the_level_rises() {
+        let today = || StoredApp::new(Json::Null, &[], false).unwrap();
+        let successor = |previous: &StoredApp, level| {
+            let mut new = today();
+            keep_classic_on_old_nodes(&mut new, previous, level);
+            assert!(new.has_level_6_rules);
+            new
+        };
+        let first = successor(&StoredApp::default(), 5);
+        assert!(!first.has_azure_rules && first.has_later_triggers);
+        assert!(!successor(&first, 5).has_azure_rules);
+        assert!(successor(&first, 6).has_azure_rules && successor(&today(), 5).has_azure_rules);
+    }
 }

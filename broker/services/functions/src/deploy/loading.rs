@@ -113,6 +113,9 @@ pub(super) async fn load(
             warnings = resolve(&mut stored, &specs, settings, &hubs, event_hubs::targets(kept, &hubs))?;
         }
     }
+    if let Some((before, _)) = previous.filter(|_| is_new) {
+        former_rules::keep_classic_on_old_nodes(&mut stored, before, core.devices.feature_level());
+    }
     let outdated = former_rules::outdated(&stored, settings, &hubs);
     if !outdated.is_empty() {
         // The resolver's advice is for bindings that can be deployed.

@@ -71,7 +71,7 @@ pub(crate) struct StoredApp {
     /// The number of the named stream that each trigger was first deployed on, by `GroupNames::on_stream`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) first_streams: BTreeMap<String, u32>,
-    /// It wasn't written for the classic rules.
+    /// It wasn't written for the classic rules. With `has_level_6_rules`, this only chooses the rules on nodes of release 0.5.0.
     #[serde(rename = "hasLevel4Rules", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_azure_rules: bool,
     /// It was written for the classic rules, but its Service Bus triggers and all its schedules may run.

@@ -7,6 +7,8 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::named_streams::{self, StreamRetention};
 use fleetline_runtime::Service;
 use fleetline_runtime::resources::{Entry, Plan, Resources};
+use fleetline_settings::hub_file::apps::FUNCTION_APPS;
+use fleetline_settings::{hub_file, migration};
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
@@ -76,6 +78,14 @@ async fn apply(rig: &Rig, functions: &Json, mut value: Json) {
     let planned = apps.check(entry, &plan).await.unwrap();
     apps.write(entry).await.unwrap();
     assert_eq!(apps.read("app").await.unwrap().unwrap().value["settings"], planned["settings"]);
+}
+
+/// The app's entry in an export, as a hub reads it again.
+async fn exported(rig: &Rig) -> Json {
+    let entries = rig.services[0].deployer.list("").await.unwrap().entries;
+    let mut section = hub_file::exported(&FUNCTION_APPS, &Json::from_iter(entries), true);
+    migration::read_section(FUNCTION_APPS.name, &mut section, &|_| Vec::new());
+    section["app"].take()
 }
 
 /// The function `f` as the node runs it.
@@ -218,12 +228,30 @@ async fn an_outdated_binding_keeps_its_meaning_through_every_change() {
         rig.services[0].rollback("app", 1).await.unwrap();
         assert_eq!(running(&rig).await, meaning);
 
-        // On a new hub, the file is the only evidence.
-        let new = self::rig().await;
-        let entry = json!({ "settings": settings(&[STORE, HUB]), "$formerRules": settings(&[chosen]) });
-        apply(&new, &functions, entry).await;
-        assert_eq!(running(&new).await, meaning);
+        // On a new hub, the file is the only evidence. That holds for an old file and for today's export.
+        let old_file = json!({ "settings": settings(&[STORE, HUB]), "$formerRules": settings(&[chosen]) });
+        for entry in [old_file, exported(&rig).await] {
+            let new = self::rig().await;
+            apply(&new, &functions, entry).await;
+            assert_eq!(running(&new).await, meaning);
+        }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_file_moves_no_binding_after_the_edit_was_deployed() {
+    let (rig, functions) = (rig().await, keeper("orders", SENDER));
+    apply(&rig, &functions, json!({ "settings": settings(&[STORE, ("Hub", "Endpoint=sb://hub.example/")]) }))
+        .await;
+    assert_eq!(running(&rig).await, expected("orders", SENDER, &[]));
+    assert_eq!(exported(&rig).await["$formerRules"], Json::Null);
+    let old_file =
+        json!({ "settings": settings(&[STORE, HUB]), "$formerRules": { COMPATIBILITY: "classic" } });
+    for _ in 0..2 {
+        apply(&rig, &functions, old_file.clone()).await;
+        assert_eq!(running(&rig).await, expected("orders", SENDER, &[OUTDATED]));
+    }
+    assert_eq!(rig.services[0].deployer.store.manifest("app").unwrap().active, 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
