@@ -215,8 +215,7 @@ pub(super) fn inherit(
     };
     let mut resolved = Ok(Vec::new());
     if old.is_validated {
-        let mut targets = event_hubs::targets(previous, hubs);
-        targets.extend(former_targets(&old, settings, Use::all(specs, settings, hubs), hubs));
+        let targets = kept_targets(&old, specs, settings, hubs, previous);
         resolved = event_hubs::resolve(&mut old, specs, settings, hubs, targets);
     }
     let mut found = outdated(&old, settings, hubs);
@@ -231,6 +230,21 @@ pub(super) fn inherit(
     Err(FunctionsError::Invalid(format!(
         "the active version stays, because some bindings would change their meaning; edit them first:{edits}"
     )))
+}
+
+/// The event hubs that the bindings of `stored` keep: those of `previous`, and for a changed binding those of the version's own rules.
+pub(super) fn kept_targets(
+    stored: &StoredApp,
+    specs: &[FunctionSpec],
+    settings: &Settings,
+    hubs: &EventHubs,
+    previous: Option<(&StoredApp, &Settings)>,
+) -> Targets {
+    let mut targets = event_hubs::targets(previous, hubs);
+    if !stored.has_level_6_rules && resolves_differently(stored, settings) {
+        targets.extend(former_targets(stored, settings, Use::all(specs, settings, hubs), hubs));
+    }
+    targets
 }
 
 fn has_unknown_bindings(stored: &StoredApp) -> bool {
@@ -271,7 +285,7 @@ fn migrate_bindings(
     let mut found = Vec::new();
     if !stored.is_validated {
         found = migrate_unresolved_names(stored, &specs, settings, hubs, shared);
-    } else if !stored.has_azure_rules || is_name_first(stored, settings) {
+    } else if resolves_differently(stored, settings) {
         let resolver = Resolver::new(hubs, Use::all(&specs, settings, hubs), Vec::new());
         for (one, target) in event_hubs::targets(Some((stored, settings)), hubs) {
             found.extend(moved(&one, &target, resolver.by_connection(&one)));
@@ -299,6 +313,11 @@ fn migrate_bindings(
         }
     }
     found
+}
+
+/// Whether the former rules of a version could choose other event hubs than today's.
+fn resolves_differently(stored: &StoredApp, settings: &Settings) -> bool {
+    !stored.has_azure_rules || is_name_first(stored, settings)
 }
 
 fn is_name_first(stored: &StoredApp, settings: &Settings) -> bool {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use fleetline_workers::AppFolder;
 
-use super::event_hubs::{self, EventHubs, resolve};
+use super::event_hubs::{EventHubs, resolve};
 use super::former_rules;
 use super::validate::{
     admit_bindings, admit_durable, admit_service_bus, check_body_expressions, check_prefix,
@@ -110,7 +110,8 @@ pub(super) async fn load(
         } else {
             let kept =
                 previous.filter(|(before, _)| before.is_validated && change != Change::ForcedDeployment);
-            warnings = resolve(&mut stored, &specs, settings, &hubs, event_hubs::targets(kept, &hubs))?;
+            let targets = former_rules::kept_targets(&stored, &specs, settings, &hubs, kept);
+            warnings = resolve(&mut stored, &specs, settings, &hubs, targets)?;
         }
     }
     if let Some((before, _)) = previous.filter(|_| is_new) {

@@ -255,6 +255,18 @@ async fn an_old_file_moves_no_binding_after_the_edit_was_deployed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_entity_path_that_returns_moves_no_binding_of_an_old_version() {
+    for (mut marks, chosen) in [(classic(), (COMPATIBILITY, "classic")), (azure(), (NAME_FIRST, "true"))] {
+        marks["namedStreams"] = json!(["orders"]);
+        let rig = upgraded(&keeper("orders", SENDER), marks, &[STORE, HUB, chosen]).await;
+        for (hub, issues) in [(("Hub", "Endpoint=sb://hub.example/"), &[][..]), (HUB, &[OUTDATED])] {
+            rig.services[0].set_settings("app", settings(&[STORE, hub])).await.unwrap();
+            assert_eq!(running(&rig).await, expected("orders", SENDER, issues));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_binding_can_move_to_the_event_hub_of_its_connection() {
     let mut marks = classic();
     marks["namedStreams"] = json!(["orders"]);
