@@ -245,21 +245,23 @@ async fn a_device_is_called_after_its_start_and_within_a_short_wake() {
 #[tokio::test(start_paused = true)]
 async fn neither_a_job_nor_its_retry_reaches_a_replacement() {
     let world = waiting_job(json!({})).await;
-    // Release 0.4.0 stored results without a generation.
-    world.put_device("old", json!({ "site": "a" })).await;
-    let (number, key) = (number_of(&world, "j").await, DeviceKey::device("old"));
+    // Release 0.4.0 stored results without a generation. The job has already finished the other partitions.
+    let is_beside = |id: &String| world.hub.partition_of(id) == world.hub.partition_of("d0");
+    let old = &(0..).map(|number| format!("old{number}")).find(is_beside).unwrap();
+    world.put_device(old, json!({ "site": "a" })).await;
+    let (number, key) = (number_of(&world, "j").await, DeviceKey::device(old));
     world.hub.apply_to(&key, Op::NoteResult(NoteResult::new(number, key.clone(), None, job_state::WAITING)));
     sleep(Duration::from_secs(1)).await;
     answer(&world, 2, "");
-    for device in ["d0", "old"] {
+    for device in ["d0", old.as_str()] {
         replace(&world, device).await;
         connect_for_methods(&world.hub, device);
     }
     assert_eq!(counts(&reaches(&world, "j", "completed").await), [2, 0, 2, 0]);
-    for device in ["d0", "old"] {
+    for device in ["d0", old.as_str()] {
         let failed = result(&world, "j", device).await;
         assert_eq!(failed.error_code, ErrorCode::DeviceNotFound.number());
-        assert_eq!(failed.generation.is_empty(), device == "old");
+        assert_eq!(failed.generation.is_empty(), device == old);
     }
     put(&world, "again", method_job(json!({ "queryCondition": null, "retryOf": "j" }))).await;
     assert_eq!(counts(&reaches(&world, "again", "completed").await), [0; 4]);
