@@ -143,14 +143,14 @@ fn a_hub_is_recognized_by_its_id() {
     assert_eq!([at(&own_address), at(&other_address)], [Outcome::Done, Outcome::Refused]);
     assert_eq!(at(other_address.trim_start_matches("127.0.0.1")), Outcome::Refused);
 
-    // The MQTT port has the cluster's certificate and reports no ID.
-    assert_eq!([at(&own.address("mqtt")), at(&other.address("mqtt"))], [Outcome::Done, Outcome::Refused]);
-
     // Operators need the context most when the address is down, frozen or no hub.
     let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
-    for address in
-        ["127.0.0.1:0".to_owned(), frozen.local_addr().unwrap().to_string(), own.address("httpPlain")]
-    {
+    for address in [
+        "127.0.0.1:0".to_owned(),
+        frozen.local_addr().unwrap().to_string(),
+        own.address("httpPlain"),
+        own.address("mqtt"),
+    ] {
         assert_eq!(at(&address), Outcome::Warned, "{address}");
     }
 
