@@ -3,10 +3,8 @@
 mod consumer_groups;
 pub(crate) mod declared;
 pub(crate) mod deployer;
-mod event_hubs;
 mod first_streams;
 mod former_readers;
-pub(crate) mod former_rules;
 pub(crate) mod group_reservations;
 pub(crate) mod keys;
 mod loading;

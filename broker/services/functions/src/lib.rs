@@ -20,13 +20,16 @@
 
 mod app;
 mod bindings;
+mod change;
 mod config;
 mod context;
 mod deploy;
 mod documents;
 mod durable;
 mod error;
+mod event_hubs;
 mod external;
+mod former_rules;
 mod forwarding;
 mod hosting;
 mod http;

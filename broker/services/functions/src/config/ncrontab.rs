@@ -39,7 +39,7 @@ pub struct ScheduleError {
 pub struct Schedule {
     kind: Kind,
     zone: TimeZone,
-    /// It has a Windows name of the zone, or a step that exceeds its field. See `deploy/former_rules.rs`.
+    /// It has a Windows name of the zone, or a step that exceeds its field. See `former_rules.rs`.
     pub(crate) has_later_syntax: bool,
 }
 

@@ -18,11 +18,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::deployer::{Deployer, check_settings, listed_settings};
-use super::event_hubs::EventHubs;
-use super::former_rules;
-use super::loading::{Candidate, Change, Loaded, load};
+use super::loading::{Candidate, Loaded, load};
+use crate::change::Change;
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::error::FunctionsError;
+use crate::event_hubs::EventHubs;
+use crate::former_rules;
 use crate::ids::sha256_hex;
 use crate::options::APP_KEYS_MAX;
 use crate::storage::APP_BLOBS;

@@ -11,33 +11,20 @@ use std::sync::Arc;
 
 use fleetline_workers::AppFolder;
 
-use super::event_hubs::{EventHubs, resolve};
-use super::former_rules;
 use super::validate::{
     admit_bindings, admit_durable, admit_service_bus, check_body_expressions, check_prefix,
 };
 use crate::app::{host_json, index, worker_settings};
+use crate::change::Change;
 use crate::config::host_json::HostJson;
 use crate::config::host_overrides;
 use crate::config::spec::FunctionSpec;
 use crate::context::Core;
 use crate::error::FunctionsError;
+use crate::event_hubs::{EventHubs, resolve};
 use crate::external::connection::Settings;
+use crate::former_rules;
 use crate::storage::function_metadata::StoredApp;
-
-/// Why a version is loaded.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
-    Deployment,
-    /// Functions that can't run are accepted, and all event hubs are resolved as for a new app.
-    ForcedDeployment,
-    /// A deployment by a hub file, which may say that its app was written for the former rules.
-    HubFile {
-        names_former_rules: bool,
-    },
-    Settings,
-    Rollback,
-}
 
 /// A version to load.
 pub(super) struct Candidate<'a> {

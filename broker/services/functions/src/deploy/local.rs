@@ -9,13 +9,14 @@ use fleetline_bindings::blob_store::BlobRef;
 use fleetline_worker::LogLevel;
 use serde_json::Value as Json;
 
+use crate::change::Change;
 use crate::config::host_json::HostJson;
 use crate::config::spec::FunctionSpec;
 use crate::context::{Core, Printer};
-use crate::deploy::event_hubs::EventHubs;
 use crate::deploy::keys::{self, DEFAULT_KEY};
-use crate::deploy::loading::{self, Candidate, Change, Loaded};
+use crate::deploy::loading::{self, Candidate, Loaded};
 use crate::error::FunctionsError;
+use crate::event_hubs::EventHubs;
 use crate::hosting::LocalNames;
 use crate::options::{CORS_CREDENTIALS, CORS_ORIGINS, LocalOptions};
 use crate::storage::app_store::{AppStore, LocalApp};

@@ -9,9 +9,9 @@ use fleetline_types::PartitionId;
 use fleetline_worker::LogLevel;
 use futures::future::try_join_all;
 
-use super::event_hubs::TELEMETRY;
 use crate::config::spec::{FunctionSpec, Trigger};
 use crate::context::Core;
+use crate::event_hubs::TELEMETRY;
 use crate::external::connection::Settings;
 use crate::ids::dead_letter_owner;
 use crate::storage::app_store::AppStore;

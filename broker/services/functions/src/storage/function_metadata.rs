@@ -52,7 +52,7 @@ fleetline_types::debug_without_secrets!(SettingChange {});
 pub(crate) struct StoredApp {
     /// `host.json`, with the overrides from the app's settings.
     pub(crate) host: Json,
-    /// Its event hub names were resolved, and its bindings were validated. Only `deploy/former_rules.rs` and the code that loads a
+    /// Its event hub names were resolved, and its bindings were validated. Only `former_rules.rs` and the code that loads a
     /// version read this and the other marks of rules. They are all set in a new version.
     #[serde(rename = "isJudged", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_validated: bool,

@@ -29,29 +29,29 @@ use crate::external::connection::{Settings, setting};
 use crate::storage::function_metadata::StoredApp;
 
 /// The event hub name that every hub accepts.
-pub(super) const TELEMETRY: &str = "messages/events";
+pub(crate) const TELEMETRY: &str = "messages/events";
 
 /// The event hubs that a hub has.
 #[derive(Clone)]
-pub(super) struct EventHubs {
+pub(crate) struct EventHubs {
     /// The hub's own names. Its main name comes first.
     names: Vec<String>,
     /// The event hubs of `topic-streams`.
     topics: Vec<String>,
     /// The named streams, in lower case.
-    pub(super) streams: BTreeSet<String>,
+    pub(crate) streams: BTreeSet<String>,
     /// Clients of the built-in endpoint read the stream `events`.
-    pub(super) is_routed: bool,
+    pub(crate) is_routed: bool,
 }
 
 impl EventHubs {
     /// The event hubs that exist now.
-    pub(super) fn current(core: &Core) -> EventHubs {
+    pub(crate) fn current(core: &Core) -> EventHubs {
         EventHubs::with_settings(core, &core.devices.settings())
     }
 
     /// The current streams, and the other event hubs that these settings define.
-    pub(super) fn with_settings(core: &Core, settings: &HubSettings) -> EventHubs {
+    pub(crate) fn with_settings(core: &Core, settings: &HubSettings) -> EventHubs {
         EventHubs {
             names: core.event_hub_names_in(settings),
             topics: settings.get(&TOPIC_STREAMS).keys().cloned().collect(),
@@ -71,14 +71,14 @@ impl EventHubs {
         self.streams.contains(name) || (self.is_routed && name == BUILT_IN_STREAM)
     }
 
-    pub(super) fn is_topic(&self, one: &Use, name: &str) -> bool {
+    pub(crate) fn is_topic(&self, one: &Use, name: &str) -> bool {
         !one.is_output && self.topics.iter().any(|topic| topic == name)
     }
 }
 
 /// What a binding reads or writes.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) enum Target {
+pub(crate) enum Target {
     Telemetry,
     /// The stream `events`, as the built-in endpoint.
     RoutedEvents,
@@ -88,7 +88,7 @@ pub(super) enum Target {
 }
 
 impl Target {
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         match self {
             Target::Telemetry => TELEMETRY,
             Target::RoutedEvents => BUILT_IN_STREAM,
@@ -100,15 +100,15 @@ impl Target {
 /// A binding that names an event hub. Its `name` and `path` are normalized.
 #[derive(Clone, derive_more::Display)]
 #[display("function {function} (binding {binding}) {} event hub", if *is_output { "writes to" } else { "reads" })]
-pub(super) struct Use {
-    pub(super) function: String,
-    pub(super) binding: String,
-    pub(super) is_output: bool,
+pub(crate) struct Use {
+    pub(crate) function: String,
+    pub(crate) binding: String,
+    pub(crate) is_output: bool,
     is_disabled: bool,
     can_run: bool,
     /// The `eventHubName` as it is written.
-    pub(super) written: String,
-    pub(super) name: String,
+    pub(crate) written: String,
+    pub(crate) name: String,
     /// The name of the app setting with its connection string.
     connection: Option<String>,
     /// The `EntityPath` of that connection string.
@@ -116,10 +116,10 @@ pub(super) struct Use {
 }
 
 /// Bindings with their event hubs.
-pub(super) type Targets = Vec<(Use, Target)>;
+pub(crate) type Targets = Vec<(Use, Target)>;
 
 impl Use {
-    pub(super) fn all(specs: &[FunctionSpec], settings: &Settings, hubs: &EventHubs) -> Vec<Use> {
+    pub(crate) fn all(specs: &[FunctionSpec], settings: &Settings, hubs: &EventHubs) -> Vec<Use> {
         let mut uses = Vec::new();
         for spec in specs {
             for binding in &spec.metadata.bindings {
@@ -148,7 +148,7 @@ impl Use {
     }
 
     /// The same binding with a connection that has no `EntityPath`.
-    pub(super) fn without_path(&self) -> Use {
+    pub(crate) fn without_path(&self) -> Use {
         Use { path: None, ..self.clone() }
     }
 
@@ -165,14 +165,14 @@ impl Use {
 }
 
 /// Finds the event hubs of an app's bindings.
-pub(super) struct Resolver<'a> {
+pub(crate) struct Resolver<'a> {
     hubs: &'a EventHubs,
     uses: Vec<Use>,
     previous: Targets,
 }
 
 impl<'a> Resolver<'a> {
-    pub(super) fn new(hubs: &'a EventHubs, uses: Vec<Use>, previous: Targets) -> Resolver<'a> {
+    pub(crate) fn new(hubs: &'a EventHubs, uses: Vec<Use>, previous: Targets) -> Resolver<'a> {
         Resolver { hubs, uses, previous }
     }
 
@@ -188,7 +188,7 @@ impl<'a> Resolver<'a> {
     }
 
     /// The event hub that the binding would have in a new app.
-    pub(super) fn fresh(&self, one: &Use) -> Option<Target> {
+    pub(crate) fn fresh(&self, one: &Use) -> Option<Target> {
         self.by_connection(one).or_else(|| self.by_name(one))
     }
 
@@ -214,14 +214,14 @@ impl<'a> Resolver<'a> {
             && self.uses.iter().any(|other| !other.is_output && other.connection == one.connection)
     }
 
-    pub(super) fn by_connection(&self, one: &Use) -> Option<Target> {
+    pub(crate) fn by_connection(&self, one: &Use) -> Option<Target> {
         match one.path.as_deref().filter(|_| !self.would_loop(one))? {
             TELEMETRY if self.hubs.is_routed && !one.is_output => Some(Target::RoutedEvents),
             path => self.of_hub(one, path),
         }
     }
 
-    pub(super) fn by_name(&self, one: &Use) -> Option<Target> {
+    pub(crate) fn by_name(&self, one: &Use) -> Option<Target> {
         let step = self.is_step(&one.name).then(|| Target::Marked(one.name.clone()));
         // A function that joins an existing step stays in that step, even if a stream has its name by now.
         let existing = step.clone().filter(|step| self.previous.iter().any(|(_, target)| target == step));
@@ -269,7 +269,7 @@ impl<'a> Resolver<'a> {
 }
 
 /// The event hubs of the bindings of a resolved version, which comes with its settings.
-pub(super) fn targets(version: Option<(&StoredApp, &Settings)>, hubs: &EventHubs) -> Targets {
+pub(crate) fn targets(version: Option<(&StoredApp, &Settings)>, hubs: &EventHubs) -> Targets {
     let Some((stored, settings)) = version else { return Vec::new() };
     let specs = FunctionSpec::all(stored.functions(), settings, &BTreeSet::new());
     let with_target = |one: Use| {
@@ -284,7 +284,7 @@ pub(super) fn targets(version: Option<(&StoredApp, &Settings)>, hubs: &EventHubs
 ///
 /// # Errors
 /// When an enabled function names an unknown event hub.
-pub(super) fn resolve(
+pub(crate) fn resolve(
     stored: &mut StoredApp,
     specs: &[FunctionSpec],
     settings: &Settings,

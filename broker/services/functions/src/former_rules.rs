@@ -19,15 +19,15 @@ use fleetline_values::parse_bool;
 use fleetline_worker::Binding;
 use serde_json::Value as Json;
 
-use super::event_hubs::{self, EventHubs, Resolver, TELEMETRY, Target, Targets, Use};
-use super::loading::Change;
 use crate::bindings::records::TriggerData;
+use crate::change::Change;
 use crate::config::expression::{BODY, Scope};
 use crate::config::external_binding::service_of;
 use crate::config::host_overrides;
 use crate::config::spec::{FunctionSpec, StreamKind, Trigger};
 use crate::context::Core;
 use crate::error::FunctionsError;
+use crate::event_hubs::{self, EventHubs, Resolver, TELEMETRY, Target, Targets, Use};
 use crate::external::connection::Settings;
 use crate::storage::app_store::AppStore;
 use crate::storage::function_metadata::StoredApp;
@@ -43,12 +43,12 @@ const SECONDS: &str = "yyyy-MM-ddTHH:mm:ssZ";
 const DASHED: &str = "yyyy-MM-ddTHH-mm-ssZ";
 
 /// Whether this is the name of an app setting that chose the former rules.
-pub(super) fn is_removed(setting: &str) -> bool {
+pub(crate) fn is_removed(setting: &str) -> bool {
     [COMPATIBILITY, NAME_FIRST].contains(&setting)
 }
 
 /// Refuses settings from a user that choose rules.
-pub(super) fn refuse_removed(settings: &Settings) -> Result<(), FunctionsError> {
+pub(crate) fn refuse_removed(settings: &Settings) -> Result<(), FunctionsError> {
     let Some(name) = settings.keys().find(|name| is_removed(name)) else { return Ok(()) };
     Err(FunctionsError::Invalid(format!(
         "the app setting {name} no longer exists, because all apps follow Azure's rules; leave it out, and edit the bindings \
@@ -57,7 +57,7 @@ pub(super) fn refuse_removed(settings: &Settings) -> Result<(), FunctionsError> 
 }
 
 /// Refuses a hub file's former rules if no release has had them.
-pub(super) fn check_named(named: &Settings) -> Result<(), FunctionsError> {
+pub(crate) fn check_named(named: &Settings) -> Result<(), FunctionsError> {
     match named.get(COMPATIBILITY).map(String::as_str) {
         None | Some("azure" | "classic" | "inherited") => Ok(()),
         Some(other) => {
@@ -67,7 +67,7 @@ pub(super) fn check_named(named: &Settings) -> Result<(), FunctionsError> {
 }
 
 /// Names the former rules in the exported `entry` of a version with outdated bindings, so that they keep their meaning in another hub.
-pub(super) fn name_in_export(entry: &mut Json, stored: &StoredApp, settings: &Settings, hubs: &EventHubs) {
+pub(crate) fn name_in_export(entry: &mut Json, stored: &StoredApp, settings: &Settings, hubs: &EventHubs) {
     if outdated(stored, settings, hubs).is_empty() {
         return;
     }
@@ -79,7 +79,7 @@ pub(super) fn name_in_export(entry: &mut Json, stored: &StoredApp, settings: &Se
 
 /// Keeps the successor of a classic version classic on nodes of release 0.5.0, as long as the hub can have such nodes. With Azure's
 /// rules, they would let a body choose the sender.
-pub(super) fn keep_classic_on_old_nodes(new: &mut StoredApp, previous: &StoredApp, level: u32) {
+pub(crate) fn keep_classic_on_old_nodes(new: &mut StoredApp, previous: &StoredApp, level: u32) {
     if new.has_level_6_rules && !previous.has_azure_rules && !Feature::BodyExpressions.is_enabled_at(level) {
         new.has_azure_rules = false;
         new.has_later_triggers = true;
@@ -87,13 +87,13 @@ pub(super) fn keep_classic_on_old_nodes(new: &mut StoredApp, previous: &StoredAp
 }
 
 /// The settings after `given` has replaced `current`.
-pub(super) fn replace_settings(current: &Settings, given: &Settings) -> Settings {
+pub(crate) fn replace_settings(current: &Settings, given: &Settings) -> Settings {
     let kept = current.iter().filter(|(name, _)| is_removed(name));
     kept.chain(given).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// Deletes the settings that the version `active` doesn't need.
-pub(super) fn drop_unused_settings(active: &StoredApp, settings: &mut Settings) {
+pub(crate) fn drop_unused_settings(active: &StoredApp, settings: &mut Settings) {
     settings.retain(|name, _| !(active.has_level_6_rules && is_removed(name)));
 }
 
@@ -180,7 +180,7 @@ pub(crate) async fn migrate(
 }
 
 /// The outdated bindings of a version.
-pub(super) fn outdated(stored: &StoredApp, settings: &Settings, hubs: &EventHubs) -> Vec<Outdated> {
+pub(crate) fn outdated(stored: &StoredApp, settings: &Settings, hubs: &EventHubs) -> Vec<Outdated> {
     let none = BTreeSet::new();
     migrate_bindings(&mut stored.clone(), settings, &none, hubs, &none)
 }
@@ -190,7 +190,7 @@ pub(super) fn outdated(stored: &StoredApp, settings: &Settings, hubs: &EventHubs
 ///
 /// # Errors
 /// When another kind of deployment still has an outdated binding of `previous`.
-pub(super) fn inherit(
+pub(crate) fn inherit(
     new: &StoredApp,
     specs: &[FunctionSpec],
     settings: &Settings,
@@ -233,7 +233,7 @@ pub(super) fn inherit(
 }
 
 /// The event hubs that the bindings of `stored` keep: those of `previous`, and for a changed binding those of the version's own rules.
-pub(super) fn kept_targets(
+pub(crate) fn kept_targets(
     stored: &StoredApp,
     specs: &[FunctionSpec],
     settings: &Settings,
@@ -253,7 +253,7 @@ fn has_unknown_bindings(stored: &StoredApp) -> bool {
 }
 
 /// Leaves out the triggers that the version's release didn't run. A queue, for example, may have another reader.
-pub(super) fn keep_inactive(stored: &mut StoredApp, settings: &Settings) {
+pub(crate) fn keep_inactive(stored: &mut StoredApp, settings: &Settings) {
     let has_later_triggers = stored.has_azure_rules || stored.has_later_triggers;
     for spec in FunctionSpec::all(stored.functions(), settings, &BTreeSet::new()) {
         let is_inactive = match &spec.trigger {
