@@ -56,6 +56,9 @@ use crate::{
     Lane, PeerAddress, PeerHandler, PeerMessage, PeerTransport, RefusedReason, ReplyFuture, TransportError,
 };
 
+/// The application protocol of peer connections.
+const ALPN: &[u8] = b"fleetline-peer/2";
+
 /// Tells the node that a certificate names; `None` when it names none of this cluster.
 pub type Identify = Arc<dyn Fn(&CertificateDer<'_>) -> Option<NodeId> + Send + Sync>;
 
@@ -221,8 +224,8 @@ impl TcpTransport {
         let listener = bind(std::mem::replace(&mut options.listen, unbound))?;
         let local_addr = listener.local_addr()?;
         let (alive, all_ended) = mpsc::channel(1);
-        Arc::make_mut(&mut options.server_tls).alpn_protocols = vec![handshake::ALPN.to_vec()];
-        Arc::make_mut(&mut options.client_tls).alpn_protocols = vec![handshake::ALPN.to_vec()];
+        Arc::make_mut(&mut options.server_tls).alpn_protocols = vec![ALPN.to_vec()];
+        Arc::make_mut(&mut options.client_tls).alpn_protocols = vec![ALPN.to_vec()];
         let presence = Presence::new(handler.clone(), options.silence);
         let advertised = options.advertised.clone().unwrap_or_else(|| local_addr.to_string());
         let shared = Arc::new(Shared {

@@ -18,17 +18,14 @@
 //!
 //! Not here: the list of levels and their features (`protocol/types/src/feature_level.rs`).
 
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-
 use bytes::Bytes;
 use fleetline_devices::DeviceLimits;
 use fleetline_native::HubError;
 use fleetline_raft_group::{Command, ProposeError};
 use fleetline_streams::{StreamCommand, StreamLimits};
 use fleetline_types::{FEATURE_LEVEL, LEVEL_MIN};
-use tokio::sync::{Mutex, MutexGuard};
-use tokio::task::coop::unconstrained;
 
+use crate::level_guard::Turn;
 use crate::partition::{Partition, state_error};
 
 /// The levels that a machine knows.
@@ -49,36 +46,6 @@ impl Default for Levels {
     }
 }
 
-/// The level that a partition is known to have, and the queue of the proposals that wait for [`LEVEL_MIN`].
-#[derive(Default)]
-pub(crate) struct LevelGuard {
-    /// The partition has at least this level. A level never falls, so the value can't become wrong.
-    reached: AtomicU32,
-    /// The number of [`Turn`]s.
-    waiting: AtomicUsize,
-    /// Grants its lock in the order of arrival.
-    queue: Mutex<()>,
-}
-
-impl LevelGuard {
-    /// Whether a proposal needs no [`Turn`].
-    pub(crate) fn is_open(&self) -> bool {
-        self.reached.load(Ordering::Acquire) >= LEVEL_MIN && self.waiting.load(Ordering::Acquire) == 0
-    }
-}
-
-/// A proposal's place in the queue. Drop it when the group has the proposal.
-pub(crate) struct Turn<'a> {
-    guard: &'a LevelGuard,
-    _first: Option<MutexGuard<'a, ()>>,
-}
-
-impl Drop for Turn<'_> {
-    fn drop(&mut self) {
-        self.guard.waiting.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
 impl Partition {
     /// On the leader: brings the partition to the cluster's feature level, if it is below. Call it before a proposal that needs a
     /// level above [`LEVEL_MIN`]. Does nothing while the cluster is below [`LEVEL_MIN`].
@@ -91,18 +58,13 @@ impl Partition {
 
     /// Waits for all earlier proposals in the queue, and until the partition is at [`LEVEL_MIN`].
     pub(crate) async fn reach_floor(&self) -> Result<Turn<'_>, HubError> {
-        let guard = &self.level;
-        guard.waiting.fetch_add(1, Ordering::AcqRel);
-        let mut turn = Turn { guard, _first: None };
-        // Tokio could otherwise make the task yield before it has joined the queue.
-        turn._first = Some(unconstrained(guard.queue.lock()).await);
+        let turn = self.level.turn().await;
         self.raise_level(LEVEL_MIN).await?;
         Ok(turn)
     }
 
     async fn raise_level(&self, to: u32) -> Result<(), HubError> {
-        let reached = &self.level.reached;
-        if reached.load(Ordering::Acquire) >= to {
+        if self.level.has_reached(to) {
             return Ok(());
         }
         if self.query().level().map_err(state_error)? < to {
@@ -117,7 +79,7 @@ impl Partition {
                 error => self.propose_error(error),
             })?;
         }
-        reached.fetch_max(to, Ordering::AcqRel);
+        self.level.note_reached(to);
         Ok(())
     }
 }

@@ -25,6 +25,7 @@ mod devices;
 mod document_quota;
 mod feature_level;
 mod guarded_append;
+mod level_guard;
 mod log_retention;
 mod lost_records;
 mod machine;

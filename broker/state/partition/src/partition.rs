@@ -18,7 +18,7 @@ use fleetline_types::cause::Cause;
 use fleetline_types::{Gaps, GroupId, Offset, PartitionId, mutant};
 use parking_lot::Mutex;
 
-use crate::feature_level::LevelGuard;
+use crate::level_guard::LevelGuard;
 use crate::log_retention::LogRetention;
 use crate::member_liveness::Liveness;
 use crate::published::Published;

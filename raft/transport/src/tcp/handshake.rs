@@ -24,7 +24,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 
-use super::Shared;
 use super::addresses::{Announcement, Meeting};
 use super::incarnation::Incarnation;
 use super::presence::Joined;
@@ -32,14 +31,13 @@ use super::refusals::{
     Encounter, foreign_call, is_wrong_certificate, is_wrong_protocol, offers_only_old_protocol,
 };
 use super::start_exchange::{receive_claim, receive_sightings, send};
+use super::{ALPN, Shared};
 use crate::Lane;
 use crate::frame::{
     Frame, HEADER_BYTES, HELLO_BYTES_MAX, Hello, RefusedReason, hello_frame, refused_frame, take_frame,
 };
 use crate::starts::{Claim, Sighting};
 
-/// The application protocol of peer connections.
-pub(crate) const ALPN: &[u8] = b"fleetline-peer/2";
 /// Follows the era in a hello if that era doesn't replace the earlier eras yet.
 const NOT_FINAL: char = '?';
 /// TLS records that may wait for the socket; more of them a system call.

@@ -13,7 +13,7 @@ use rustls::server::ClientHello;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::handshake::ALPN;
+use super::ALPN;
 use crate::RefusedReason;
 
 /// The application protocols of all releases begin with this.
