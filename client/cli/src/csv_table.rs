@@ -26,6 +26,16 @@ pub(crate) fn column(name: &str) -> String {
     name.trim().trim_matches(['"', '\u{feff}']).to_lowercase().replace([' ', '-'], "_")
 }
 
+/// The text of a cell like `="007"`, which exports write to stop a spreadsheet from dropping the zeros.
+pub(crate) fn without_formula(cell: &str) -> &str {
+    cell.strip_prefix("=\"").and_then(|rest| rest.strip_suffix('"')).unwrap_or(cell)
+}
+
+/// Whether a text looks like `8.67543E+14`.
+pub(crate) fn is_rounded_number(text: &str) -> bool {
+    (text.contains("E+") || text.contains("e+")) && text.replace(',', ".").parse::<f64>().is_ok()
+}
+
 /// The header is the first line with a [`column`] for which `is_required` is true. `None` if there is no such line.
 pub(crate) fn read(text: &str, is_required: impl Fn(&str) -> bool) -> Option<Table> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");

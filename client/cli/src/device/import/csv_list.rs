@@ -146,9 +146,7 @@ fn fields<'a>(table: &'a Table, preview: &mut Preview) -> Result<Vec<Field<'a>>,
 fn device(fields: &[Field<'_>], cells: &[String]) -> Result<Value, String> {
     let mut device = json!({});
     for (field, cell) in fields.iter().zip(cells) {
-        let cell = cell.trim();
-        // Exports write `="007"` to stop a spreadsheet from dropping the zeros.
-        let cell = cell.strip_prefix("=\"").and_then(|rest| rest.strip_suffix('"')).unwrap_or(cell);
+        let cell = csv_table::without_formula(cell.trim());
         if !field.is_empty() && !cell.is_empty() {
             // OpenSSL prints thumbprints with colons.
             let is_thumbprint = field.starts_with(&["authentication", THUMBPRINTS]);
@@ -157,7 +155,7 @@ fn device(fields: &[Field<'_>], cells: &[String]) -> Result<Value, String> {
         }
     }
     let id = device["id"].as_str().ok_or("the device ID is empty")?;
-    if is_rounded_number(id) {
+    if csv_table::is_rounded_number(id) {
         return Err(format!("a spreadsheet has rounded the device ID to {id}: format that column as text"));
     }
     if let Some(authentication) = device.get_mut("authentication")
@@ -194,11 +192,6 @@ fn require_credential(mut device: Value) -> Result<Value, String> {
     }
     device["importMode"] = "update".into();
     Ok(device)
-}
-
-/// Whether a text looks like `8.67543E+14`.
-fn is_rounded_number(text: &str) -> bool {
-    (text.contains("E+") || text.contains("e+")) && text.replace(',', ".").parse::<f64>().is_ok()
 }
 
 #[cfg(test)]

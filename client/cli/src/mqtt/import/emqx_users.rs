@@ -15,7 +15,7 @@ use fleetline_acl::hash::from_hex;
 use serde_json::Value;
 
 use super::report::Report;
-use super::source::{File, Secret, User};
+use super::source::{File, Secret, User, note_invisible};
 use crate::csv_table::{self, column};
 use crate::json_input;
 
@@ -38,12 +38,23 @@ pub(super) fn read(file: &File, pbkdf2: Option<&str>, report: &mut Report) -> Ve
     users
 }
 
+fn is_known(column: &str) -> bool {
+    NAMES.contains(&column) || OTHER_COLUMNS.contains(&column)
+}
+
 fn json_rows(file: &File) -> Result<Vec<Row>, String> {
     let json = json_input::json(&file.text)?;
     let entries = json.get("data").unwrap_or(&json).as_array().ok_or("the users have to be a list: [ … ]")?;
     let row = |(entry, number): (&Value, usize)| {
         let fields = entry.as_object().ok_or_else(|| format!("entry {number} is not an object"))?;
         let fields = fields.iter().filter(|(_, value)| !value.is_null());
+        // `1.10` would become `1.1`.
+        let has_no_text = |value: &Value| value.is_f64() || value.is_array() || value.is_object();
+        if let Some((name, _)) =
+            fields.clone().find(|(name, value)| is_known(&column(name)) && has_no_text(value))
+        {
+            return Err(format!("entry {number}: {name} is not a string: put quotes around its value"));
+        }
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let values = fields.map(|(name, value)| (column(name), text(value))).collect();
         Ok((format!("{}, entry {number}", file.name), values))
@@ -64,7 +75,20 @@ fn csv_rows(file: &File, report: &mut Report) -> Result<Vec<Row>, String> {
     for (line, row) in table.rows {
         let place = file.line(line);
         match row {
-            csv_table::Row::Cells(cells) => rows.push((place, columns.iter().cloned().zip(cells).collect())),
+            csv_table::Row::Cells(cells) => {
+                let cells = cells.iter().map(|cell| csv_table::without_formula(cell).to_owned());
+                let values: BTreeMap<String, String> = columns.iter().cloned().zip(cells).collect();
+                let rounded = values
+                    .iter()
+                    .find(|(name, cell)| is_known(name) && csv_table::is_rounded_number(cell.trim()));
+                if let Some((name, _)) = rounded {
+                    report.error(
+                        &place,
+                        format!("a spreadsheet has rounded the {name}: format that column as text"),
+                    );
+                }
+                rows.push((place, values));
+            }
             csv_table::Row::Skipped(note) => report.note(&place, note),
             csv_table::Row::Broken(cause) => report.error(&place, cause),
         }
@@ -99,7 +123,13 @@ fn user(
         text => fleetline_values::parse_bool(text).map_err(|error| format!("is_superuser: {error}"))?,
     };
     let secret = match (value("password_hash"), value("password")) {
-        (Some(hash), _) => {
+        (Some(hash), password) => {
+            if password.is_some() {
+                report.note(
+                    place,
+                    format!("the password of {name} is ignored, because it has a password_hash"),
+                );
+            }
             if pbkdf2.is_none() {
                 let text = "the hashes are taken for SHA-256 or SHA-512, by their length. The file doesn't show whether \
                             EMQX used PBKDF2; if it did, nobody can log in until you import with --emqx-pbkdf2";
@@ -111,11 +141,12 @@ fn user(
         (None, Some(password)) => Secret::Password(password.to_owned()),
         (None, None) => return Err(format!("{name} has neither password_hash nor password")),
     };
-    for column in ["password", "salt"]
-        .into_iter()
-        .filter(|column| value(column).is_some_and(|text| text != text.trim()))
-    {
-        report.note(place, format!("the {column} of {name} starts or ends with a blank, which is kept"));
+    for column in ["password", "salt"] {
+        let text = value(column).unwrap_or_default();
+        if text != text.trim() {
+            report.note(place, format!("the {column} of {name} starts or ends with a blank, which is kept"));
+        }
+        note_invisible(place, &format!("the {column} of {name}"), text.trim(), report);
     }
     Ok(User { is_superuser, ..User::new(place, name, secret) })
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::report::Report;
 use super::rules::{Acl, Rule, Who};
-use super::source::{File, Secret, User};
+use super::source::{File, Secret, User, note_invisible};
 use super::{ImportArgs, emqx_rules, emqx_users, mosquitto};
 
 /// The formats of ACL files.
@@ -64,6 +64,9 @@ impl Input {
             files.first().map(|file| mosquitto::acl(file, report)).unwrap_or_default()
         };
         users.extend(named);
+        for rule in &rules {
+            note_invisible(&rule.place, "the topic", rule.filter.as_deref().unwrap_or_default(), report);
+        }
         Input {
             users: distinct(users, report),
             acl: (!files.is_empty()).then(|| Acl::new(rules)),
@@ -111,6 +114,7 @@ fn distinct(all: Vec<User>, report: &mut Report) -> Vec<User> {
         }
         match positions.get(&user.name).map(|at| &users[*at]) {
             None => {
+                note_invisible(&user.place, "the user name", &user.name, report);
                 positions.insert(user.name.clone(), users.len());
                 users.push(user);
             }

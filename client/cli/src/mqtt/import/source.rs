@@ -20,15 +20,33 @@ impl File {
         let text =
             std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| json_input::text(&bytes));
         let text = text.map_err(|error| report.error(&name, error)).ok()?;
+        // A failed export leaves an empty file, which would take all permissions from existing clients.
         if text.trim().is_empty() {
-            report.note(&name, "the file is empty");
+            report.error(&name, "the file is empty: export it again, or leave it out");
+            return None;
         }
-        Some(File { name, text: text.replace("\r\n", "\n").replace('\r', "\n") })
+        // Files that were joined have a byte order mark in the middle.
+        Some(File { name, text: text.replace("\r\n", "\n").replace('\r', "\n").replace("\n\u{feff}", "\n") })
     }
 
     /// The place of a line, for the report.
     pub(super) fn line(&self, number: usize) -> String {
         format!("{}, line {number}", self.name)
+    }
+}
+
+/// Notes a character that people can't see or can't tell from a space. It is kept, because MQTT compares bytes.
+pub(super) fn note_invisible(place: &str, what: &str, text: &str, report: &mut Report) {
+    let is_invisible = |char: &char| {
+        char.is_control()
+            || char.is_whitespace() && *char != ' '
+            || matches!(char, '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2060}' | '\u{feff}')
+    };
+    if let Some(char) = text.chars().find(is_invisible) {
+        report.note(
+            place,
+            format!("{what} has the invisible character U+{:04X}, which is kept", u32::from(char)),
+        );
     }
 }
 
