@@ -45,7 +45,7 @@ enum MqttCommand {
   fleetline mqtt import --passwords /etc/mosquitto/passwd --acl /etc/mosquitto/acl --dry-run
   fleetline mqtt import --emqx users.csv --acl /etc/emqx/acl.conf
 Users keep their passwords. The import checks all files first, changes nothing if it finds an error, and lists what it skips
-or changes. Without --acl, new clients may publish to #, and subscribe to # and $SYS/#.")]
+or changes. Without --acl, a new client may publish and subscribe only below clients/NAME, unless it is a superuser.")]
     Import(ImportArgs),
     /// Lists sessions, with their connection state, their backlog and their subscriptions.
     Sessions {

@@ -1,16 +1,17 @@
 //! `fleetline mqtt client …`: creates, changes, shows and deletes MQTT clients.
 //!
-//! Invariant: changing a client keeps what the command doesn't mention, and prints what the client gains and loses.
+//! Invariant: changing a client keeps what the command doesn't mention, and prints what the client gains and loses. Only
+//! `update --enable` enables a disabled client.
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use data_encoding::HEXUPPER;
 use fleetline_saved::escape;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::stored::{Client, call, new_password};
+use super::stored::{Client, call, new_password, own_topics, store};
 use super::try_it::{self, Broker};
 use crate::hub::HubArgs;
 use crate::output::Format;
@@ -18,8 +19,6 @@ use crate::rest::{Call, Rest};
 use crate::user_files::in_file;
 use crate::{CliError, ContextArgs};
 
-/// The topics of a new client that is given no permissions.
-const OWN_TOPICS: &str = "clients/%u/#";
 /// The port of MQTT over TLS, where the context directory doesn't say.
 const MQTT_PORT: u16 = 8883;
 
@@ -33,8 +32,7 @@ pub(super) enum ClientCommand {
   fleetline mqtt client create dashboard --subscribe '#' --deny-subscribe 'site/+/camera/#'
   fleetline mqtt client create gateway --publish 'site/+/state' --subscribe 'site/+/set' --password \"$SECRET\"
 In a filter, %u is the client's name, %c is its client ID, and %{site} is its attribute site.
-An existing client keeps what isn't given, with two exceptions: --publish and --subscribe replace both lists together, and
-the client is enabled unless --disable is given. `update` leaves a disabled client disabled.")]
+An existing client keeps what isn't given. A disabled client stays disabled until `update --enable`.")]
     Create(CreateMqttClientArgs),
     /// Lists the names of all clients.
     List,
@@ -48,9 +46,13 @@ the client is enabled unless --disable is given. `update` leaves a disabled clie
         /// The client's name.
         name: String,
     },
-    /// Changes an existing client. A disabled client stays disabled.
-    #[command(after_help = "Example: fleetline mqtt client update pump-7 --attribute site=north
-The client keeps what isn't given, but --publish and --subscribe replace both lists together.")]
+    /// Changes an existing client, which keeps what isn't given.
+    #[command(after_help = "Examples:
+  fleetline mqtt client update pump-7 --attribute site=north
+  fleetline mqtt client update pump-7 --subscribe site/17/set --subscribe site/all/set
+      Replaces the topics that it may subscribe to. The other lists stay as they are.
+  fleetline mqtt client update pump-7 --clear publish
+      Empties the list of topics that it may publish to.")]
     Update {
         #[command(flatten)]
         args: CreateMqttClientArgs,
@@ -105,9 +107,42 @@ pub(super) struct CreateMqttClientArgs {
     /// Refuse its connections.
     #[arg(long)]
     disable: bool,
-    /// Keep nothing of an existing client except for its password.
+    /// Remove what these options have set, before the other options apply; separated by commas.
+    #[arg(long, value_name = "OPTION", value_enum, value_delimiter = ',')]
+    clear: Vec<Part>,
+    /// Keep nothing of an existing client except for its password and whether it is disabled.
     #[arg(long)]
     replace: bool,
+}
+
+/// What `--clear` can remove, named like the option that sets it.
+///
+/// An empty value doesn't empty a list, because an unset shell variable would then remove deny rules.
+#[derive(Clone, Copy, ValueEnum)]
+enum Part {
+    Publish,
+    Subscribe,
+    DenyPublish,
+    DenySubscribe,
+    Attribute,
+    Certificate,
+    ByCa,
+    ByToken,
+}
+
+impl Part {
+    fn clear(self, client: &mut Client) {
+        match self {
+            Part::Publish => client.rules.publish.clear(),
+            Part::Subscribe => client.rules.subscribe.clear(),
+            Part::DenyPublish => client.rules.deny_publish.clear(),
+            Part::DenySubscribe => client.rules.deny_subscribe.clear(),
+            Part::Attribute => client.attributes.clear(),
+            Part::Certificate => client.thumbprints.clear(),
+            Part::ByCa => client.by_authority = false,
+            Part::ByToken => client.by_token = false,
+        }
+    }
 }
 
 fleetline_types::debug_without_secrets!(CreateMqttClientArgs { name, certificate, publish, subscribe });
@@ -128,16 +163,21 @@ pub(super) async fn run(
     format: Format,
 ) -> Result<(), CliError> {
     match command {
-        ClientCommand::Create(args) => create(rest, hub, &context.context, &args, format).await?,
-        ClientCommand::Update { mut args, enable } => {
-            let Some(before) = Client::find(rest, &args.name).await? else {
+        ClientCommand::Create(args) => {
+            let before = find(rest, &args.name).await?;
+            let client = args.applied_to(before.as_ref())?;
+            save(rest, hub, &context.context, &args, before.as_ref(), &client, format).await?;
+        }
+        ClientCommand::Update { args, enable } => {
+            let Some(before) = find(rest, &args.name).await? else {
                 return Err(CliError::Failed(format!(
                     "there is no client {}\nhint: see `fleetline mqtt client list`",
                     args.name
                 )));
             };
-            args.disable |= before.disabled && !enable;
-            create(rest, hub, &context.context, &args, format).await?;
+            let mut client = args.applied_to(Some(&before))?;
+            client.disabled &= !enable;
+            save(rest, hub, &context.context, &args, Some(&before), &client, format).await?;
         }
         ClientCommand::Password { name, password } => set_password(rest, &name, password, format).await?,
         ClientCommand::List => {
@@ -201,23 +241,24 @@ impl CreateMqttClientArgs {
     fn applied_to(&self, before: Option<&Client>) -> Result<Client, CliError> {
         let kept = before.filter(|_| !self.replace);
         let mut client = kept.cloned().unwrap_or_default();
-        let rules = &mut client.rules;
-        if !self.publish.is_empty() || !self.subscribe.is_empty() {
-            (rules.publish, rules.subscribe) = (self.publish.clone(), self.subscribe.clone());
-        } else if kept.is_none() {
-            (rules.publish, rules.subscribe) = (vec![OWN_TOPICS.to_owned()], vec![OWN_TOPICS.to_owned()]);
+        if kept.is_none() && self.publish.is_empty() && self.subscribe.is_empty() {
+            client.rules = own_topics();
         }
+        for part in &self.clear {
+            part.clear(&mut client);
+        }
+        let rules = &mut client.rules;
+        replace_if_given(&mut rules.publish, &self.publish);
+        replace_if_given(&mut rules.subscribe, &self.subscribe);
         replace_if_given(&mut rules.deny_publish, &self.deny_publish);
         replace_if_given(&mut rules.deny_subscribe, &self.deny_subscribe);
-        if self.has_other_credentials() {
-            client.thumbprints =
-                self.certificate.iter().map(|path| thumbprint(path)).collect::<Result<_, _>>()?;
-            (client.by_authority, client.by_token) = (self.by_authority, self.by_token);
-        }
-        if !self.attribute.is_empty() {
-            client.attributes = self.attribute.iter().cloned().collect();
-        }
-        client.disabled = self.disable;
+        let thumbprints: Vec<String> =
+            self.certificate.iter().map(|path| thumbprint(path)).collect::<Result<_, _>>()?;
+        replace_if_given(&mut client.thumbprints, &thumbprints);
+        client.by_authority |= self.by_authority;
+        client.by_token |= self.by_token;
+        client.attributes.extend(self.attribute.iter().cloned());
+        client.disabled = self.disable || before.is_some_and(|before| before.disabled);
         Ok(client)
     }
 
@@ -226,27 +267,32 @@ impl CreateMqttClientArgs {
     }
 }
 
-async fn create(
+async fn find(rest: &mut Rest, name: &str) -> Result<Option<Client>, CliError> {
+    if name.is_empty() {
+        return Err(CliError::Usage("the client's name is empty".to_owned()));
+    }
+    Client::find(rest, name).await
+}
+
+/// Stores a client, and prints the result.
+async fn save(
     rest: &mut Rest,
     hub: &HubArgs,
     folder: &Path,
     args: &CreateMqttClientArgs,
+    before: Option<&Client>,
+    client: &Client,
     format: Format,
 ) -> Result<(), CliError> {
     let name = &args.name;
-    if name.is_empty() {
-        return Err(CliError::Usage("the client's name is empty".to_owned()));
-    }
-    let before = Client::find(rest, name).await?;
-    let client = args.applied_to(before.as_ref())?;
     let needs_password = before.is_none() && args.password.is_none() && !args.has_other_credentials();
     let generated = needs_password.then(new_password).transpose()?;
     let mut body = client.body();
     if let Some(password) = args.password.as_ref().or(generated.as_ref()) {
         body["password"] = password.as_str().into();
     }
-    rest.call(call(Method::PUT, name).json(&body)).await?;
-    let changes: Vec<String> = before.iter().flat_map(|before| client.changes_from(before)).collect();
+    rest.call(store(name, before, &body)).await?;
+    let changes: Vec<String> = before.map(|before| client.changes_from(before)).unwrap_or_default();
     let data = json!({ "name": name, "password": generated, "client": client, "changes": changes });
     if format.print_json(&data) {
         return Ok(());
@@ -256,7 +302,7 @@ async fn create(
         let port = hub.mqtt_port(folder).unwrap_or(MQTT_PORT);
         let authority = hub.authority_path(folder).ok();
         let broker = Broker { host: &rest.hub().name, port, authority: authority.as_deref() };
-        if let Some(command) = try_it::command(&broker, name, &password, &client) {
+        if let Some(command) = try_it::command(&broker, name, &password, client) {
             say!("try it:   {command}");
         }
         return Ok(());
@@ -286,62 +332,130 @@ mod tests {
 
     #[derive(Parser)]
     struct Line {
-        #[command(flatten)]
-        args: CreateMqttClientArgs,
+        #[command(subcommand)]
+        command: ClientCommand,
     }
 
-    async fn update(hub: &FakeHub, enable: bool) -> Result<(), CliError> {
-        let args = Line::parse_from(["update", "pump", "--subscribe", "a"]).args;
+    fn parse(line: &str) -> ClientCommand {
+        Line::parse_from(["client"].into_iter().chain(line.split(' '))).command
+    }
+
+    async fn execute(hub: &FakeHub, line: &str) -> Result<(), CliError> {
         let context = ContextArgs { context: PathBuf::new() };
-        run(
-            &mut hub.rest(),
-            &HubArgs::default(),
-            &context,
-            ClientCommand::Update { args, enable },
-            Format::Text,
-        )
-        .await
+        run(&mut hub.rest(), &HubArgs::default(), &context, parse(line), Format::Text).await
+    }
+
+    /// The fields that a command changes in the client `stored`.
+    async fn patch(stored: &Value, line: &str) -> Value {
+        let responses = vec![fake_response(200, &stored.to_string()), fake_response(200, "{}")];
+        let mut hub = FakeHub::start(responses).await;
+        execute(&hub, line).await.unwrap();
+        hub.asked().await;
+        let request = hub.asked().await;
+        assert!(request.line.starts_with("PATCH /hub/mqtt/clients/pump"), "{line}: {}", request.line);
+        request.json()
+    }
+
+    fn applied(before: Option<&Client>, line: &str) -> Client {
+        let ClientCommand::Create(args) = parse(line) else { panic!("{line}") };
+        args.applied_to(before).unwrap()
+    }
+
+    fn full_client() -> Value {
+        json!({
+            "publish": ["a"], "subscribe": ["b"], "denyPublish": ["c"], "denySubscribe": ["d"], "thumbprints": ["AB"],
+            "byAuthority": true, "byToken": true, "attributes": { "site": 17 },
+        })
     }
 
     #[tokio::test]
-    async fn an_update_neither_enables_nor_creates_a_client() {
-        for enable in [false, true] {
-            let stored = || fake_response(200, r#"{"publish": [], "subscribe": [], "disabled": true}"#);
-            let mut hub = FakeHub::start(vec![stored(), stored(), fake_response(200, "{}")]).await;
-            update(&hub, enable).await.unwrap();
-            hub.asked().await;
-            hub.asked().await;
-            assert_eq!(hub.asked().await.json()["disabled"], !enable);
+    async fn only_the_option_enable_enables_a_client() {
+        let lines = [
+            "create pump",
+            "create pump --password p --publish x",
+            "create pump --replace",
+            "update pump --subscribe x",
+        ];
+        // An enabled client may be disabled between the two requests.
+        for disabled in [true, false] {
+            for line in lines {
+                assert_eq!(
+                    patch(&json!({ "disabled": disabled }), line).await.get("disabled"),
+                    None,
+                    "{line}"
+                );
+            }
         }
+        let enabling = patch(&json!({ "disabled": true }), "update pump --enable").await;
+        assert_eq!(enabling, json!({ "disabled": false }));
+    }
+
+    #[tokio::test]
+    async fn an_update_creates_no_client() {
         let hub = FakeHub::start(vec![fake_response(404, r#"{"error": "unknown"}"#)]).await;
-        let error = update(&hub, false).await.unwrap_err().to_string();
+        let error = execute(&hub, "update pump --subscribe a").await.unwrap_err().to_string();
         assert!(error.starts_with("there is no client pump"), "{error}");
     }
 
+    #[tokio::test]
+    async fn each_option_changes_only_its_own_field() {
+        let cases = [
+            ("--password new", json!({ "password": "new" })),
+            ("--disable", json!({ "disabled": true })),
+            ("--publish x --publish y", json!({ "publish": ["x", "y"] })),
+            ("--subscribe x", json!({ "subscribe": ["x"] })),
+            ("--deny-publish x", json!({ "denyPublish": ["x"] })),
+            ("--deny-subscribe x", json!({ "denySubscribe": ["x"] })),
+            ("--by-ca", json!({})),
+            ("--by-token", json!({})),
+            ("--attribute kind=pump", json!({ "attributes": { "site": 17, "kind": "pump" } })),
+            ("--attribute site=18", json!({ "attributes": { "site": 18 } })),
+            ("--clear publish", json!({ "publish": [] })),
+            ("--clear subscribe", json!({ "subscribe": [] })),
+            ("--clear deny-publish", json!({ "denyPublish": [] })),
+            ("--clear deny-subscribe", json!({ "denySubscribe": [] })),
+            ("--clear certificate", json!({ "thumbprints": [] })),
+            ("--clear by-ca", json!({ "byAuthority": false })),
+            ("--clear by-token", json!({ "byToken": false })),
+            ("--clear attribute", json!({ "attributes": {} })),
+            ("--attribute kind=pump --clear attribute", json!({ "attributes": { "kind": "pump" } })),
+        ];
+        for (options, expected) in cases {
+            for command in ["create", "update"] {
+                let line = format!("{command} pump {options}");
+                assert_eq!(patch(&full_client(), &line).await, expected, "{line}");
+            }
+        }
+    }
+
     #[test]
-    fn an_existing_client_keeps_what_is_not_given_and_changes_are_named() {
-        let before = json!({
-            "publish": ["a"], "subscribe": ["b"], "denyPublish": ["c"], "byToken": true, "attributes": { "site": 17 },
-        });
-        let before: Client = serde_json::from_value(before).unwrap();
-        let after = |words: &[&str]| {
-            let args = Line::parse_from([&["create", "pump"], words].concat()).args;
-            args.applied_to(Some(&before)).unwrap()
+    fn a_new_client_gets_its_own_topics_only_without_rules() {
+        let lists = |line| {
+            let rules = applied(None, line).rules;
+            [rules.publish.join(" "), rules.subscribe.join(" ")]
         };
-        assert_eq!(after(&["--password", "new"]), before);
-        assert_eq!(after(&["--disable"]).changes_from(&before), ["is disabled now"]);
+        assert_eq!(lists("create pump"), ["clients/%u/#"; 2]);
+        assert_eq!(lists("create pump --subscribe #"), ["", "#"]);
+        assert_eq!(lists("create pump --clear publish,subscribe"), ["", ""]);
+    }
+
+    #[test]
+    fn changes_are_named_and_replace_starts_over() {
+        let before: Client = serde_json::from_value(full_client()).unwrap();
+        let after = |options: &str| applied(Some(&before), &format!("create pump {options}"));
+        assert_eq!(after("--disable").changes_from(&before), ["is disabled now"]);
         assert_eq!(
-            after(&["--publish", "a"]).changes_from(&before),
+            after("--clear subscribe").changes_from(&before),
             ["loses the permission to subscribe to b"]
         );
         assert_eq!(
-            after(&["--attribute", "kind=pump"]).changes_from(&before),
+            after("--clear attribute --attribute kind=pump").changes_from(&before),
             ["loses the attribute site=17", "gets the attribute kind=\"pump\""]
         );
         let expected = json!({
-            "publish": [OWN_TOPICS], "subscribe": [OWN_TOPICS], "denyPublish": [], "denySubscribe": [],
+            "publish": ["clients/%u/#"], "subscribe": ["clients/%u/#"], "denyPublish": [], "denySubscribe": [],
             "disabled": false, "thumbprints": [], "byAuthority": false, "byToken": false, "attributes": {},
         });
-        assert_eq!(after(&["--replace"]).body(), expected);
+        assert_eq!(after("--replace").body(), expected);
     }
 }

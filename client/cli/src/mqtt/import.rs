@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 use self::input::Input;
 use self::plan::Write;
 use self::report::Report;
-use super::stored::{Client, call};
+use super::stored::{Client, store};
 use crate::CliError;
 use crate::rest::{Call, Rest};
 
@@ -55,10 +55,10 @@ pub(super) struct ImportArgs {
     /// Check the files and list what would change, but change nothing.
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Also accept clients without a user name, with the permissions that the files give them.
-    #[arg(long)]
+    /// Also accept clients without a user name, with the permissions that --acl gives them. It needs --network.
+    #[arg(long, requires = "acl", requires = "network")]
     pub(super) anonymous: bool,
-    /// Accept anonymous clients only from this network, like 10.0.0.0/8; repeatable.
+    /// Accept anonymous clients from this network, like 10.0.0.0/8; repeatable. 0.0.0.0/0 and ::/0 are all addresses.
     #[arg(long, value_name = "NETWORK", requires = "anonymous")]
     pub(super) network: Vec<String>,
     /// Let users that have rules but no password log in with a certificate from one of the hub's CAs.
@@ -85,7 +85,7 @@ pub(super) async fn run(rest: &mut Rest, args: &ImportArgs) -> Result<(), CliErr
     report.check()?;
     report.print();
     let count = plan.writes.len();
-    let updated = plan.writes.iter().filter(|write| write.exists).count();
+    let updated = plan.writes.iter().filter(|write| write.before.is_some()).count();
     let counts = format!("{} new, {updated} updated", count - updated);
     if args.dry_run {
         say!("{count} clients would be imported: {counts}. Nothing was changed.");
@@ -121,8 +121,7 @@ async fn anonymous_setting(
     let path = ["hub", "settings", setting];
     let reply = rest.call(Call::new(Method::GET, &path)).await?;
     let mut rule = json!(rules);
-    rule["networks"] =
-        if args.network.is_empty() { json!(["0.0.0.0/0", "::/0"]) } else { json!(args.network) };
+    rule["networks"] = json!(args.network);
     report.note(
         "--anonymous",
         format!("clients without a user name are accepted: {setting} gets the rule {name} = {rule}"),
@@ -138,11 +137,11 @@ async fn anonymous_setting(
 
 async fn write_clients(rest: &mut Rest, writes: &[Write]) -> Result<(), CliError> {
     // If a node is silent, waiting for it once covers all earlier changes too.
-    let last_update = writes.iter().rposition(|write| write.exists);
+    let last_update = writes.iter().rposition(|write| write.before.is_some());
     for (done, write) in writes.iter().enumerate() {
-        let put = call(Method::PUT, &write.name).json(&write.body);
-        let put = if last_update == Some(done) { put } else { put.query("wait", "false") };
-        if let Err(error) = rest.call(put).await {
+        let request = store(&write.name, write.before.as_ref(), &write.body);
+        let request = if last_update == Some(done) { request } else { request.query("wait", "false") };
+        if let Err(error) = rest.call(request).await {
             say!(
                 "{done} of {} clients are imported. Run the same command again to import the rest.",
                 writes.len()

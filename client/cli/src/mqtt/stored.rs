@@ -12,6 +12,8 @@ use crate::rest::{Call, Rest};
 
 /// Random bytes in a generated password.
 const PASSWORD_BYTES: usize = 18;
+/// The topics of a new client that is given no permissions.
+const OWN_TOPICS: &str = "clients/%u/#";
 
 /// A client without its password, which the hub never shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +33,23 @@ pub(super) fn call(method: Method, name: &str) -> Call {
     Call::new(method, &["hub", "mqtt", "clients", name])
 }
 
+/// The request that stores `body`, which describes a whole client.
+///
+/// For an existing client, it has only the fields that differ from `before`. So it doesn't undo what somebody else has
+/// changed since then, such as disabling or deleting the client.
+pub(super) fn store(name: &str, before: Option<&Client>, body: &Value) -> Call {
+    let Some(before) = before.map(Client::body) else { return call(Method::PUT, name).json(body) };
+    let fields = body.as_object().into_iter().flatten();
+    let changed = fields.filter(|(field, value)| before.get(field.as_str()) != Some(*value));
+    call(Method::PATCH, name)
+        .json(&changed.map(|(field, value)| (field.clone(), value.clone())).collect::<Value>())
+}
+
+/// The rules of a new client that is given no permissions.
+pub(super) fn own_topics() -> Rules {
+    Rules { publish: vec![OWN_TOPICS.to_owned()], subscribe: vec![OWN_TOPICS.to_owned()], ..Rules::default() }
+}
+
 /// A random password.
 pub(super) fn new_password() -> Result<String, CliError> {
     let mut bytes = [0; PASSWORD_BYTES];
@@ -46,7 +65,7 @@ impl Client {
         client.map_err(|error| CliError::Failed(format!("the hub's answer can't be read: {error}")))
     }
 
-    /// The body of the PUT that stores this client.
+    /// All fields of this client, for [`store`].
     pub(super) fn body(&self) -> Value {
         let mut body = json!(self);
         // The hub keeps a deny list that isn't named, so empty lists are named too.

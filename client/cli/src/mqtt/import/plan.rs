@@ -1,13 +1,14 @@
 //! Decides what an import writes, given the clients that the hub has already.
 //!
-//! An existing client gets the password and the allow rules of the files. It keeps everything else.
+//! An existing client gets the password and the allow rules of the files. It keeps everything else. Without
+//! rules in the files, a new client gets only its own topics.
 
 use std::collections::BTreeMap;
 
 use fleetline_acl::{CLIENT_BYTES_MAX, Rules};
 use serde_json::Value;
 
-use super::super::stored::{Client, new_password};
+use super::super::stored::{Client, new_password, own_topics};
 use super::ImportArgs;
 use super::input::Input;
 use super::report::Report;
@@ -15,11 +16,11 @@ use super::rules::Acl;
 use super::source::{Secret, User};
 use crate::CliError;
 
-/// The PUT of one client.
+/// One client to store.
 pub(super) struct Write {
     pub(super) name: String,
     pub(super) body: Value,
-    pub(super) exists: bool,
+    pub(super) before: Option<Client>,
 }
 
 /// All that an import writes.
@@ -36,26 +37,20 @@ pub(super) fn make(
     existing: &BTreeMap<String, Client>,
     report: &mut Report,
 ) -> Result<Plan, CliError> {
-    let open = Acl::open();
     let mut writes = Vec::new();
     for user in &input.users {
         let before = existing.get(&user.name);
         let mut client = before.cloned().unwrap_or_default();
         match &input.acl {
             None if before.is_some() => {}
+            None if user.is_superuser => client.rules = superuser_rules(user, report),
             None => {
-                report.note("no --acl", "each new client may publish to # and subscribe to # and $SYS/#");
-                client.rules = open.rules_for(None, report);
+                report.note("no --acl", "a new client may publish and subscribe only below clients/NAME");
+                client.rules = own_topics();
             }
             Some(_) if user.is_superuser && input.has_emqx_rules => {
-                report.note(
-                    &user.place,
-                    format!(
-                        "{} is a superuser, and may publish to # and subscribe to # and $SYS/#",
-                        user.name
-                    ),
-                );
-                replace_rules(&mut client.rules, open.rules_for(None, report), &user.name, report);
+                let rules = superuser_rules(user, report);
+                replace_rules(&mut client.rules, rules, &user.name, report);
             }
             Some(acl) => {
                 if user.is_superuser {
@@ -70,7 +65,17 @@ pub(super) fn make(
         client.by_authority |= args.by_authority && user.secret == Secret::Missing;
         writes.push(write(user, &client, before, report)?);
     }
-    Ok(Plan { writes, anonymous: anonymous(input.acl.as_ref().unwrap_or(&open), args, report) })
+    Ok(Plan { writes, anonymous: input.acl.as_ref().and_then(|acl| anonymous(acl, args, report)) })
+}
+
+fn superuser_rules(user: &User, report: &mut Report) -> Rules {
+    let text = format!("{} is a superuser, and may publish to # and subscribe to # and $SYS/#", user.name);
+    report.note(&user.place, text);
+    Rules {
+        publish: vec!["#".to_owned()],
+        subscribe: vec!["#".to_owned(), "$SYS/#".to_owned()],
+        ..Rules::default()
+    }
 }
 
 /// Replaces a client's rules, but keeps its deny rules.
@@ -128,7 +133,7 @@ fn write(
     if body.to_string().len() > CLIENT_BYTES_MAX {
         report.error(&user.place, format!("the rules of {name} have more than {CLIENT_BYTES_MAX} bytes"));
     }
-    Ok(Write { name: name.clone(), body, exists: before.is_some() })
+    Ok(Write { name: name.clone(), body, before: before.cloned() })
 }
 
 /// Only the old broker's configuration says whether it accepted anonymous clients, so the operator has to ask for them.

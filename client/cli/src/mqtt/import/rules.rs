@@ -117,11 +117,6 @@ impl Acl {
         Acl { rules, by_name, general }
     }
 
-    /// The rules of a broker without an ACL, which allows everything.
-    pub(super) fn open() -> Acl {
-        Acl::new(vec![Rule::everything("", Who::All, true)])
-    }
-
     /// The rules that are only for clients without a user name.
     pub(super) fn only_anonymous(&self) -> impl Iterator<Item = &Rule> {
         self.rules.iter().filter(|rule| matches!(rule.who, Who::Anonymous))
@@ -230,7 +225,7 @@ fn resolve(all: Vec<Entry<'_>>, report: &mut Report) -> (Vec<String>, Vec<String
             (None, earlier, _) => {
                 if let Some(earlier) = earlier {
                     let filter = entry.filter;
-let place = &earlier.rule.place;
+                    let place = &earlier.rule.place;
                     let text = format!("a deny rule always wins, so {filter} now also overrides {} ({place})", earlier.filter);
                     report.note(&entry.rule.place, text);
                 }

@@ -1,5 +1,6 @@
 //! Imports from files to the requests that the hub would get.
 
+use clap::Parser;
 use fleetline_acl::Permissions;
 use fleetline_acl::filter::Subject;
 use fleetline_topics::matching::matches;
@@ -122,7 +123,7 @@ fn an_existing_client_is_neither_enabled_nor_widened_silently() {
     let done = import_into(json!({ "old": old }), &[("passwd", &passwd)], ImportArgs::default());
     assert_eq!(
         (done.rules("old"), done.rules("new")),
-        (["a", "", "lock", ""].map(String::from), ["#", "# $SYS/#", "", ""].map(String::from))
+        (["a", "", "lock", ""].map(String::from), ["clients/%u/#", "clients/%u/#", "", ""].map(String::from))
     );
     let files = [("passwd", passwd.as_str()), ("acl", "user old\ntopic write #")];
     let done = import_into(json!({ "old": old }), &files, ImportArgs::default());
@@ -139,6 +140,86 @@ fn an_existing_client_is_neither_enabled_nor_widened_silently() {
         "keeps its deny rule",
     ];
     assert_lines(&done.report.notes, &notes);
+}
+
+#[test]
+fn without_rules_only_a_superuser_gets_more_than_its_own_topics() {
+    let done = import(&[("users", "user_id,password,is_superuser\npump,p,\nroot,p,true")]);
+    assert_eq!(done.rules("pump"), ["clients/%u/#", "clients/%u/#", "", ""]);
+    assert_eq!(done.rules("root"), ["#", "# $SYS/#", "", ""]);
+    assert_lines(&done.report.notes, &["only below clients/NAME", "line 3: root is a superuser"]);
+}
+
+#[test]
+fn anonymous_clients_need_rules_and_networks() {
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: ImportArgs,
+    }
+    let parse = |options: &str| {
+        let line = format!("import --passwords passwd --anonymous {options}");
+        Line::try_parse_from(line.split(' ')).map(|line| line.args.anonymous).map_err(|error| error.kind())
+    };
+    assert_eq!(parse("--acl acl --network 10.0.0.0/8"), Ok(true));
+    for options in ["--acl acl", "--network 10.0.0.0/8"] {
+        assert_eq!(parse(options), Err(clap::error::ErrorKind::MissingRequiredArgument), "{options}");
+    }
+}
+
+/// Somebody may disable or delete a client while a long import runs.
+#[tokio::test]
+async fn an_existing_client_is_sent_only_its_changes() {
+    let (_folder, args) = arguments(&[("passwd", &format!("old:{HASH}\nnew:{HASH}"))], ImportArgs::default());
+    let responses = [r#"["old"]"#, r#"{"publish": ["a"]}"#, "{}", "{}"];
+    let mut hub = FakeHub::start(responses.map(|body| fake_response(200, body)).into()).await;
+    run(&mut hub.rest(), &args).await.unwrap();
+    hub.asked().await;
+    hub.asked().await;
+    let old = hub.asked().await;
+    assert!(old.line.starts_with("PATCH /hub/mqtt/clients/old"), "{}", old.line);
+    assert_eq!(old.json(), json!({ "passwordHash": HASH }));
+    assert!(hub.asked().await.line.starts_with("PUT /hub/mqtt/clients/new"));
+}
+
+#[test]
+fn names_and_passwords_keep_their_text() {
+    let names = |done: Outcome| done.clients.into_keys().collect::<Vec<_>>();
+    assert_eq!(names(import(&[("passwd", &format!("\u{feff}a:{HASH}\r\n\u{feff}b:{HASH}"))])), ["a", "b"]);
+    assert_eq!(
+        import(&[("users", "user_id,password\n=\"007\",=\"0123\"")]).clients["007"]["password"],
+        "0123"
+    );
+    assert_eq!(
+        names(import(&[("users", r#"[{"user_id": 867543000000001, "password": "p", "x": 1.5}]"#)])),
+        ["867543000000001"]
+    );
+    for (file, text, cause) in [
+        ("users", "user_id,password\n8.67543E+14,p", "line 2: a spreadsheet has rounded the user_id"),
+        ("users", "user_id;password\na;1,23457E+11", "line 2: a spreadsheet has rounded the password"),
+        ("users", r#"[{"user_id": 1.10, "password": "p"}]"#, "entry 1: user_id is not a string"),
+        ("users", r#"[{"user_id": "a", "password": ["p"]}]"#, "entry 1: password is not a string"),
+        ("users", "", "users: the file is empty"),
+        ("passwd", "\n", "passwd: the file is empty"),
+        ("acl", "", "acl: the file is empty"),
+    ] {
+        assert_lines(&import(&[(file, text)]).report.errors, &[cause]);
+    }
+}
+
+#[test]
+fn invisible_characters_and_an_ignored_password_are_noted() {
+    let users = format!("user_id,password,password_hash\na\u{200b},p,\nb,x\u{a0}y,\nc,p,{SHA256}");
+    let done = import(&[("users", &users), ("acl", "user b\ntopic deny front\u{a0}door")]);
+    let notes = [
+        "users, line 2: the user name has the invisible character U+200B",
+        "users, line 3: the password of b has the invisible character U+00A0",
+        "users, line 4: the password of c is ignored",
+        "acl, line 2: the topic has the invisible character U+00A0",
+        "--emqx-pbkdf2",
+    ];
+    assert_lines(&done.report.notes, &notes);
+    assert_eq!(done.clients["b"]["password"], "x\u{a0}y");
 }
 
 #[test]
