@@ -1,8 +1,9 @@
 //! `fleetline backup`: the arguments and the output of its subcommands. `broker/backup` does the work.
 
+mod encryption;
 mod nodes;
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -19,8 +20,10 @@ use fleetline_node::{NodeError, sealer_of};
 use fleetline_telemetry::{LogFormat, init_logs};
 use fleetline_types::utc::format_time;
 use fleetline_values::{parse_duration, parse_size, parse_time};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use self::encryption::check_needs_no_key;
 use self::nodes::Cluster;
 
 /// The minimum rate limit, in bytes per second.
@@ -72,6 +75,9 @@ pub struct CreateArgs {
     place: Place,
     #[command(flatten)]
     key: BackupKey,
+    /// Make a backup without --key, even if a node has a data key or the location has encrypted backups.
+    #[arg(long, conflicts_with = "key")]
+    unencrypted: bool,
     /// Keep running, and make a backup at this interval.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     every: Option<Duration>,
@@ -298,34 +304,53 @@ async fn create(context: &ContextArgs, args: &CreateArgs, format: Format) -> Res
     let key = args.key.sealer()?;
     args.place.show_warnings();
     let store = open_backups(&args.place.place).await.map_err(failed)?;
-    if key.is_none() {
-        progress(format!(
-            "a backup contains the keys of devices and of the hub's CA: restrict access to {}, or encrypt the backup \
-             with --key",
-            args.place.place
-        ));
-    }
     let throttle = Throttle::new(args.rate);
+    let advice = Once::new();
     let back_up = async || {
-        let made = create_one(context, args, &store, key.as_deref(), &throttle).await?;
+        let nodes = Cluster { admin: context.admin().await?, throttle: &throttle };
+        if key.is_none() && !args.unencrypted {
+            check_needs_no_key(&nodes, &store).await?;
+            advice.call_once(|| {
+                progress(format!(
+                    "a backup contains the keys of devices and of the hub's CA: restrict access to {}, or encrypt the \
+                     backup with --key",
+                    args.place.place
+                ));
+            });
+        }
+        let made = create_one(&nodes, args, &store, key.as_deref()).await?;
         let text = format!("{}, {} of it new", line(&made.backup), mebibytes(made.new_bytes));
         let mut data = to_json(&made.backup);
         data["newBytes"] = made.new_bytes.into();
         print(&format.text_or_json(&text, &data));
         Ok::<(), CliError>(())
     };
-    args.schedule().run(back_up, |error| progress(format!("error: {error}"))).await
+    run_schedule(args.schedule(), back_up).await
+}
+
+/// Runs `back_up` on the schedule. A usage error ends the schedule, because only other flags can correct it.
+async fn run_schedule(
+    schedule: Schedule,
+    back_up: impl AsyncFn() -> Result<(), CliError>,
+) -> Result<(), CliError> {
+    let (stop, mut stopped) = mpsc::channel(1);
+    let on_failure = |error: CliError| match error {
+        CliError::Usage(_) => drop(stop.try_send(error)),
+        error => progress(format!("error: {error}")),
+    };
+    tokio::select! {
+        ended = schedule.run(back_up, on_failure) => ended,
+        Some(error) = stopped.recv() => Err(error),
+    }
 }
 
 /// Makes one backup, and tells the hub if it is complete.
 async fn create_one(
-    context: &ContextArgs,
+    nodes: &Cluster<'_>,
     args: &CreateArgs,
     store: &Store,
     key: Option<&Sealer>,
-    throttle: &Throttle,
 ) -> Result<Made, CliError> {
-    let nodes = Cluster { admin: context.admin().await?, throttle };
     let mut options = CreateOptions::default();
     options.full = args.full;
     options.skip_unavailable = args.skip_unavailable;
@@ -333,7 +358,7 @@ async fn create_one(
     options.unlimited_parts = args.place.is_folder();
     let begun = Instant::now();
     let made =
-        fleetline_backup::create(&nodes, store, key, now_ms(), options, progress).await.map_err(failed)?;
+        fleetline_backup::create(nodes, store, key, now_ms(), options, progress).await.map_err(failed)?;
     if made.backup.is_partial() {
         progress(
             "warning: the backup is partial, so health keeps reporting the age of the last complete backup",
@@ -352,7 +377,19 @@ async fn create_one(
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_usage_error_ends_a_schedule() {
+        let outcomes =
+            [Ok(()), Err(failed("no node answers")), Err(CliError::Usage("pass --key".to_owned()))];
+        let outcomes = RefCell::new(outcomes.into_iter());
+        let back_up = async || outcomes.borrow_mut().next().expect("the schedule has ended");
+        let hourly = Schedule { every: Some(Duration::from_secs(3600)), warn_after: None };
+        assert_eq!(run_schedule(hourly, back_up).await.unwrap_err().to_string(), "pass --key");
+    }
 
     #[test]
     fn rates() {

@@ -43,6 +43,8 @@ pub(crate) struct Admin {
     pub(crate) lease: Arc<SettingsLease>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) cluster: String,
+    /// Whether this node encrypts its secrets at rest. `backup create` then needs a key too.
+    pub(crate) has_data_key: bool,
     pub(crate) audit: Arc<Audit>,
     /// The cluster as services see it. It is built on top of this value, so it is set later.
     pub(crate) services: OnceLock<Weak<dyn Cluster>>,
@@ -157,6 +159,7 @@ impl Admin {
                 let voters = control.into_iter().flat_map(|group| group.status().voters);
                 report["controlVoters"] = voters.map(|node| node.0).collect();
                 report["timeMs"] = self.clock.wall().0.into();
+                report["hasDataKey"] = self.has_data_key.into();
                 // Clients take every entry of `Report::Findings` for a failure.
                 report["notices"] = serde_json::to_value(self.health.notices()).map_err(internal)?;
                 report

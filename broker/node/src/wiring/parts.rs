@@ -77,6 +77,7 @@ impl Replication {
             control: control.clone(),
             clock: self.clock.clone(),
             cluster: identity.cluster.clone(),
+            has_data_key: !config.data_key.is_empty(),
             audit: open_audit(config, &self.data)?,
             services: Default::default(),
             decommissioner: Decommissioner::new(driver.clone(), control.clone()),

@@ -206,3 +206,68 @@ fn secrets_at_rest() {
     assert_eq!(administrator.lines().nth(1), Some(secrets.last().unwrap().1.as_str()), "it is the same one");
     assert_eq!(readable(&sealed, &secrets), []);
 }
+
+const BACKUP_KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
+
+/// Backups to the directory `backups` of a node's place.
+struct Backups<'a>(&'a Place);
+
+impl Backups<'_> {
+    fn location(&self) -> String {
+        self.0.path("backups").display().to_string()
+    }
+
+    fn create(&self, flags: &[&str]) {
+        self.0.fleetline(&[&["backup", "create", &self.location()], flags].concat());
+    }
+
+    /// Checks that these flags are a usage error that contains `reason`.
+    fn assert_refused(&self, flags: &[&str], reason: &str) {
+        let output = self.0.command(&["backup", "create", &self.location()]).args(flags).output().unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{error}");
+        assert!(error.contains(reason) && error.contains("--unencrypted"), "{error}");
+    }
+
+    /// Whether each backup is encrypted, oldest first.
+    fn encrypted(&self) -> Vec<bool> {
+        let list = self.0.fleetline(&["backup", "list", &self.location(), "--json"]);
+        let list: Vec<serde_json::Value> = serde_json::from_str(&list).unwrap();
+        list.iter().map(|backup| backup["encrypted"].as_bool().unwrap()).collect()
+    }
+}
+
+#[test]
+fn a_hub_with_a_data_key_gets_an_unencrypted_backup_only_on_request() {
+    let mut place = Place::new();
+    let key = place.key("key", BACKUP_KEY);
+    let memory = place.path("memory").display().to_string();
+    place.options = vec![("FLEETLINE_DATA_KEY", key.clone()), ("FLEETLINE_CLIENT_FOLDER", memory)];
+    let backups = Backups(&place);
+    place.run(|| {
+        backups.assert_refused(&[], "node 1 has a data key");
+        backups.assert_refused(&["--every", "1h"], "node 1 has a data key");
+        backups.assert_refused(&["--key", &key, "--unencrypted"], "cannot be used with");
+        assert_eq!(std::fs::read_dir(place.path("backups")).unwrap().count(), 0);
+        backups.create(&["--unencrypted"]);
+        backups.assert_refused(&[], "node 1 has a data key");
+        backups.create(&["--key", &key]);
+    });
+    assert_eq!(backups.encrypted(), [false, true]);
+}
+
+#[test]
+fn a_location_with_an_encrypted_backup_gets_an_unencrypted_backup_only_on_request() {
+    let place = Place::new();
+    let key = place.key("key", BACKUP_KEY);
+    let backups = Backups(&place);
+    place.run(|| {
+        backups.create(&[]);
+        backups.create(&["--key", &key]);
+        backups.assert_refused(&[], "this location has encrypted backups");
+        backups.create(&["--unencrypted"]);
+        // The encrypted backup counts although it is no longer the newest.
+        backups.assert_refused(&[], "this location has encrypted backups");
+    });
+    assert_eq!(backups.encrypted(), [false, true, false]);
+}
