@@ -68,6 +68,8 @@ backup:
   claim: ""
   # A secret with `backup.key`, which encrypts the backups.
   keySecret: ""
+  # Make backups without a key, although the nodes have a data key or the location has encrypted backups.
+  unencrypted: false
   # Secrets with the object store's credentials. The nodes don't get them.
   environmentFrom: []
   # How long backups are kept.

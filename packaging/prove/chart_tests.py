@@ -32,6 +32,7 @@ from chart_kit import (
 OLD_VALUES = Path(__file__).with_name("chart-values-0.2.0.yaml")
 KEY = existing("Secret", "hub-fleetline-cluster-key")
 BACKUP = {"backup": {"schedule": "@daily", "claim": "backups", "keySecret": "backup-key"}}
+KEYLESS = {"schedule": "@daily", "claim": "backups"}
 RESTORE = {**BACKUP, "restore": {"enabled": True}}
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 MOUNTS = {
@@ -60,6 +61,11 @@ def job_pods(values: Object) -> list[Object]:
     """The specs of the pods that back up, restore and scale down."""
     restoring, shrinking = render({**RESTORE, **values}), render(values, cluster(5))
     return [pod(restoring, "CronJob")["spec"], pod(restoring, "Job")["spec"], pod(shrinking, "Job")["spec"]]
+
+
+def create_flags(objects: list[Object]) -> list[str]:
+    """The flags of the scheduled `backup create`."""
+    return containers(pod(objects, "CronJob"))[1]["args"][3:]
 
 
 def hook_events(objects: list[Object]) -> str:
@@ -137,6 +143,13 @@ class Values(unittest.TestCase):
     def test_another_user_keeps_the_other_restrictions(self) -> None:
         found = pod(render({"podSecurityContext": {"runAsUser": 1000650000}}))["spec"]["securityContext"]
         self.assertEqual((found["runAsUser"], found["seccompProfile"]), (1000650000, {"type": "RuntimeDefault"}))
+
+    def test_pods_get_a_service_account_token_only_on_request(self) -> None:
+        requested = {"podSpec": {"automountServiceAccountToken": True}}
+        for values, expected in ({}, False), ({"serviceAccountName": "hub"}, False), (requested, True):
+            recovering = pod(render({**values, "recover": {"enabled": True}}), "Job")
+            for spec in pod(render(values))["spec"], recovering["spec"], *job_pods(values):
+                self.assertIs(spec["automountServiceAccountToken"], expected)
 
     def test_options_keep_the_service_working(self) -> None:
         template = pod(render({"options": {"https-listen": "0.0.0.0:8443", "host_names": ["a.example"]}}))
@@ -221,11 +234,11 @@ class Spreading(unittest.TestCase):
 
 class Maps(unittest.TestCase):
     def test_false_zero_lists_and_null_change_only_their_fields(self) -> None:
-        expected = pod(render({}))["spec"] | {"automountServiceAccountToken": False, "enableServiceLinks": True}
+        expected = pod(render({}))["spec"] | {"automountServiceAccountToken": True, "enableServiceLinks": True}
         expected["securityContext"] |= {"runAsNonRoot": False, "fsGroup": 0, "sysctls": []}
         del expected["securityContext"]["runAsUser"], expected["topologySpreadConstraints"]
         patch = {
-            "automountServiceAccountToken": False,
+            "automountServiceAccountToken": True,
             "enableServiceLinks": True,
             "securityContext": {"runAsNonRoot": False, "fsGroup": 0, "sysctls": [], "runAsUser": None},
             "topologySpreadConstraints": None,
@@ -288,6 +301,10 @@ class Upgrades(unittest.TestCase):
                 self.assertEqual(render(values, cluster(5), chart), render({**old, **values}, cluster(5)))
             for values in RESTORE, {"recover": {"enabled": True}}:
                 self.assertEqual(pod(render(values, chart=chart), "Job"), pod(render({**old, **values}), "Job"))
+            values = {"dataKey": {"secret": "data"}, "backup": KEYLESS}
+            self.assertRaisesRegex(Refused, "backup.unencrypted=true", render, values, chart=chart)
+            values["backup"] = {**KEYLESS, "unencrypted": True}
+            self.assertEqual(create_flags(render(values, chart=chart)), ["--unencrypted"])
 
     def test_immutable_fields_are_those_of_0_2_0(self) -> None:
         spec = one(render({**MOUNTS, "podLabels": {"team": "iot"}}), "StatefulSet")["spec"]
@@ -393,6 +410,33 @@ class Backups(unittest.TestCase):
         self.assertEqual(claim["annotations"]["helm.sh/resource-policy"], "keep")
         self.assertEqual(one(objects, "StatefulSet")["spec"]["replicas"], 0)
         self.assertIs(one(objects, "CronJob")["spec"]["suspend"], True)
+
+    def test_a_data_key_needs_a_backup_key(self) -> None:
+        variable = {"name": "FLEETLINE_DATA_KEY", "valueFrom": {"secretKeyRef": {"name": "data", "key": "source"}}}
+        for values in [
+            {"dataKey": {"secret": "data"}},
+            {"options": {"data-key": "env:KEY"}},
+            {"extraEnv": [variable]},
+            {"podSpec": {"containers": [{"name": "fleetline", "env": [variable]}]}},
+        ]:
+            self.assertRaisesRegex(Refused, "set backup.keySecret", render, {**values, "backup": KEYLESS})
+
+    def test_the_values_can_say_how_backups_are_encrypted(self) -> None:
+        for backup, flags in [
+            ({"keySecret": "backup-key"}, ["--key=/run/secrets/backup-key/backup.key"]),
+            ({"extraArgs": ["--key", "env:KEY"]}, ["--key", "env:KEY"]),
+            ({"unencrypted": True, "extraArgs": ["--full"]}, ["--full", "--unencrypted"]),
+            ({"unencrypted": True, "extraArgs": ["--unencrypted"]}, ["--unencrypted"]),
+        ]:
+            self.assertEqual(create_flags(render({"dataKey": {"secret": "data"}, "backup": KEYLESS | backup})), flags)
+        both = {"backup": {**KEYLESS, "keySecret": "backup-key", "unencrypted": True}}
+        self.assertRaisesRegex(Refused, "backup.unencrypted=false", render, both)
+
+    def test_hubs_without_a_data_key_and_restores_need_no_backup_key(self) -> None:
+        self.assertEqual(create_flags(render({"backup": KEYLESS})), [])
+        for backup in {"claim": "backups"}, {**KEYLESS, "unencrypted": True}:
+            objects = render({"dataKey": {"secret": "data"}, "backup": backup, "restore": {"enabled": True}})
+            self.assertEqual(main_container(pod(objects, "Job"))["args"], ["restore", "/backups/hub"])
 
     def test_each_part_of_a_restore_has_a_job_and_a_volume(self) -> None:
         values = {**BACKUP, "nodes": 5, "restore": {"enabled": True, "parts": 3}}
@@ -512,7 +556,8 @@ class RealBinary(unittest.TestCase):
 
         context = local(variables(pod(objects, "Job"))["FLEETLINE_CONTEXT"])
         env |= {"FLEETLINE_CONTEXT": context, "FLEETLINE_DATA": "restored"}
-        for job in pod(objects, "Job"), pod(objects, "CronJob"), pod(render(RESTORE), "Job"):
+        unencrypted = pod(render({"backup": {**KEYLESS, "unencrypted": True}}), "CronJob")
+        for job in pod(objects, "Job"), pod(objects, "CronJob"), pod(render(RESTORE), "Job"), unencrypted:
             for container in containers(job):
                 self.fleetline([local(argument) for argument in container["args"]], env)
         restored = json.loads((self.directory / "restored/node.json").read_text())

@@ -221,7 +221,7 @@ class Scenario:
 
     def maps(self) -> None:
         variable = {"name": "FLEETLINE_ZONE", "value": "from-pod-spec"}
-        pod = {"automountServiceAccountToken": False, "containers": [{"name": "fleetline", "env": [variable]}]}
+        pod = {"automountServiceAccountToken": True, "containers": [{"name": "fleetline", "env": [variable]}]}
         service = {
             "type": "LoadBalancer" if self.args.load_balancer else "NodePort",
             "ports": [{"name": "mqtt", "nodePort": NODE_PORT}],
@@ -230,7 +230,7 @@ class Scenario:
             self.release.deploy({"podSpec": pod, "serviceSpec": service, "service": {"ports": {"amqp": None}}})
         if variable["value"] not in self.release.fleetline("serve", "--print-config"):
             self.failures.append("maps: the node lacks the variable of podSpec")
-        if any(pod["spec"].get("automountServiceAccountToken", True) for pod in self.release.pods()):
+        if not all(pod["spec"].get("automountServiceAccountToken") for pod in self.release.pods()):
             self.failures.append("maps: a pod lacks the field of podSpec")
         ports = {port["name"]: port["nodePort"] for port in self.release.get("service", NAME)["spec"]["ports"]}
         if list(ports) != ["mqtt", "https", "kafka"] or ports["mqtt"] != NODE_PORT:

@@ -14,6 +14,30 @@
 {{- toJson $args }}
 {{- end }}
 
+{{- /* "true" if the nodes get a data key from any value. The chart can't see into the secrets of `environmentFrom`. */}}
+{{- define "fleetline.hasDataKey" -}}
+{{- range (include "fleetline.nodePod" . | fromYaml).containers }}{{ range .env -}}
+{{- if and (eq .name "FLEETLINE_DATA_KEY") (or .value .valueFrom) }}true{{ end -}}
+{{- end }}{{ end -}}
+{{- end }}
+
+{{- /* The arguments of `backup create`, in a JSON list. Fails if the job would refuse them at each run. */}}
+{{- define "fleetline.createArgs" -}}
+{{- $backup := .Values.backup -}}
+{{- $args := concat (list "backup" "create") (include "fleetline.backupArgs" . | fromJsonArray) ($backup.extraArgs | default list) -}}
+{{- if and $backup.unencrypted (not (has "--unencrypted" $args)) }}{{ $args = append $args "--unencrypted" }}{{ end -}}
+{{- $isUnencrypted := has "--unencrypted" $args -}}
+{{- $hasKey := false -}}
+{{- range $args }}{{ if regexMatch "^--key(=|$)" . }}{{ $hasKey = true }}{{ end }}{{ end -}}
+{{- if and $hasKey $isUnencrypted -}}
+{{- fail "the backups have a key, but are also declared unencrypted: set backup.unencrypted=false, and keep --unencrypted out of backup.extraArgs" -}}
+{{- end -}}
+{{- if and (not $hasKey) (not $isUnencrypted) (include "fleetline.hasDataKey" .) -}}
+{{- fail "the nodes have a data key, but anyone who can read the backups would get the hub's keys: set backup.keySecret (docs/deploy/kubernetes.md#schedule-backups), or backup.unencrypted=true" -}}
+{{- end -}}
+{{- toJson $args }}
+{{- end }}
+
 {{- define "fleetline.backupMounts" -}}
 {{- if .Values.backup.claim }}
 - { name: backups, mountPath: /backups }

@@ -19,6 +19,8 @@ sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "0" }]
 {{- define "fleetline.pod" -}}
 # The variables of a service named fleetline would look like node options.
 enableServiceLinks: false
+# No node or job calls the Kubernetes API. The workload identities of clouds add their own tokens.
+automountServiceAccountToken: false
 securityContext: {{ mergeOverwrite (include "fleetline.podSecurity" . | fromYaml) (.Values.podSecurityContext | default dict) | toJson }}
 {{- range $field := list "nodeSelector" "tolerations" "imagePullSecrets" "serviceAccountName" }}
 {{- with index $.Values $field }}

@@ -21,7 +21,7 @@ spec:
           initContainers:
             {{- include "fleetline.contextContainer" . | nindent 12 }}
             - name: create
-              args: {{ concat (list "backup" "create") (include "fleetline.backupArgs" . | fromJsonArray) ($backup.extraArgs | default list) | toJson }}
+              args: {{ include "fleetline.createArgs" . }}
               {{- include "fleetline.backupContainer" . | nindent 14 }}
           containers:
             - name: prune
