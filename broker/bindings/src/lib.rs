@@ -3,6 +3,7 @@
 //! An output is parsed into an effect ([`outputs`]). The effect goes either into the caller's own commit or outside it
 //! ([`placement`]), and effects outside the commit are then sent ([`delivery`]). [`blob_store`] keeps the files of apps in
 //! partitions. [`records`] and [`twins`] have the forms in which triggers and inputs show the hub's data.
+//! [`user_session`] ties the SignalR connections of an app's users to their sessions.
 //!
 //! Invariant: the ID of an output is the same in every repetition, so receivers can discard duplicates.
 //!
@@ -19,6 +20,7 @@ pub mod placement;
 pub mod records;
 pub mod signalr_api;
 pub mod twins;
+pub mod user_session;
 pub mod workflow_outputs;
 
 pub use invalid_output::InvalidOutput;

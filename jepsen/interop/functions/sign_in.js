@@ -5,7 +5,7 @@
 const path = require('node:path');
 const { assert, expect, main, runner, test, within } = require('../node/kit');
 const { browse, startIssuer } = require('../node/kit_issuer');
-const { Service } = require('../node/kit_realtime');
+const { Service, started } = require('../node/kit_realtime');
 
 const APP = 'signed-in';
 const CLIENT = { client_id: APP, client_secret: 'a secret of this case' };
@@ -67,9 +67,17 @@ test(
 
       // The hub closes the SignalR connection when the session expires.
       const [me] = JSON.parse((await send('/.auth/me')).body);
-      const { accessToken } = JSON.parse((await send('/api/negotiate', { method: 'POST', headers })).body);
+      const { url, accessToken } = JSON.parse((await send('/api/negotiate', { method: 'POST', headers })).body);
       const claims = JSON.parse(Buffer.from(accessToken.split('.')[1], 'base64url').toString());
       assert.deepStrictEqual([claims['asrs.s.uid'], claims['asrs.s.aeo']], ['anna', Date.parse(me.expires_on) / 1000]);
+
+      // It also closes the connection when all sessions are ended, and the token opens no other connection.
+      const client = await started(url, { target: 'news', token: accessToken });
+      await runner('fleetline', { arguments: ['hub', 'end-sessions'] });
+      assert.match(String(await client.closed.next('the connection closes')), /session has ended/);
+      await assert.rejects(started(url, { target: 'news', token: accessToken }), /401/);
+      await signIn();
+      assert.strictEqual((await send('/api/user')).status, 200);
 
       await send('/.auth/logout');
       assert.strictEqual((await send('/api/user')).status, 401);

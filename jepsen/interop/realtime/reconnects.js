@@ -1,9 +1,10 @@
-// Links that break under `@microsoft/signalr`: a relay before the node's HTTPS port cuts them.
+// Links that break under `@microsoft/signalr`: a relay before the node's HTTPS port cuts them, or their key is revoked.
 'use strict';
 
+const { randomBytes } = require('node:crypto');
 const { Inbox, assert, main, runner, test, until, within } = require('../node/kit');
-const { PROTOCOLS, Service, TRANSPORTS, fresh, signalr } = require('../node/kit_realtime');
-const { upstream } = require('./kit_upstream');
+const { PROTOCOLS, Service, TRANSPORTS, fresh, signalr, started } = require('../node/kit_realtime');
+const { change, upstream } = require('./kit_upstream');
 
 const RELAYED = 'relayed';
 const RELAY = { relay: 'https' };
@@ -77,5 +78,35 @@ for (const protocol of Object.keys(PROTOCOLS)) {
     RELAYED,
   );
 }
+
+// Other cases share this hub and its primary key, so only the secondary key changes.
+test('realtime.node.revoked_key', async () => {
+  const service = await Service.of();
+  const hub = fresh('h');
+  const newSecondary = async () => {
+    const secondary = randomBytes(32).toString('base64');
+    await change('accessKeys', (keys) => ({ ...keys, secondary }));
+    return secondary;
+  };
+  const revoked = service.token(service.url(hub), {}, await newSecondary());
+  const [kept, lost, returning] = [[], [], []];
+  let token = revoked;
+  for (const transport of Object.values(TRANSPORTS)) {
+    const retry = (builder) => builder.withAutomaticReconnect([0, 100]);
+    kept.push(await service.client(hub, { transport }));
+    lost.push(await started(service.url(hub), { transport, target: 'news', token: revoked, adapt: retry }));
+    const adapt = (builder) => retry(builder).withUrl(service.url(hub), { accessTokenFactory: () => token });
+    const client = { ...(await started(service.url(hub), { transport, target: 'news', adapt })), back: new Inbox() };
+    client.connection.onreconnected(client.back.put);
+    returning.push(client);
+  }
+  token = service.clientToken(hub);
+  await newSecondary();
+  for (const client of lost) await client.closed.next('the client with the old token gives up');
+  for (const client of returning) await client.back.next('the client with a new token is back');
+  assert.strictEqual(await service.rest('POST', `hubs/${hub}/:send`, message('after')), 202);
+  for (const client of [...kept, ...returning]) assert.deepStrictEqual(await client.inbox.next('news'), ['after']);
+  assert(lost.every((client) => client.inbox.empty));
+});
 
 main();

@@ -18,6 +18,8 @@ const RESERVED_PREFIXES: [&str; 2] = ["x-ms-client-principal", "x-ms-token-"];
 const PRINCIPAL: &str = "x-ms-client-principal";
 /// When the user's session expires, in seconds since 1970. App Service has no such header.
 pub(crate) const EXPIRES: &str = "x-ms-client-principal-expires";
+/// The stamp of the user's session, which SignalR tokens get. App Service has no such header either.
+pub(crate) const SESSION: &str = "x-ms-client-principal-session";
 
 /// The claim that has [`AppUser::name`].
 const NAME_CLAIM: &str = "http://schemas.xmlsoap.org/ws/2005/05/identity/claims/name";
@@ -51,7 +53,7 @@ pub(crate) fn has_user(headers: &HeaderMap) -> bool {
 }
 
 /// Gives a request its user.
-pub(crate) fn add(headers: &mut HeaderMap, user: &AppUser, rule: &AppSignIn) {
+pub(crate) fn add(headers: &mut HeaderMap, user: &AppUser, session_stamp: &str, rule: &AppSignIn) {
     let principal = json!({ "auth_typ": rule.provider, "claims": claims(user), "name_typ": NAME_CLAIM, "role_typ": rule.claim });
     // The proxy for HTTP streams removes the headers that this header names.
     headers.remove(header::CONNECTION);
@@ -61,6 +63,7 @@ pub(crate) fn add(headers: &mut HeaderMap, user: &AppUser, rule: &AppSignIn) {
         ("x-ms-client-principal-name", escaped(&user.name, b'%')),
         ("x-ms-client-principal-idp", rule.provider.clone()),
         (EXPIRES, user.expires.to_string()),
+        (SESSION, session_stamp.to_owned()),
     ] {
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.insert(name, value);

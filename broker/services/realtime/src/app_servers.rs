@@ -34,7 +34,7 @@ use crate::peers::Peers;
 use crate::presence::Presence;
 use crate::queue_budget::QueueBudget;
 use crate::registry::Registry;
-use crate::settings::{Live, Settings};
+use crate::settings::Live;
 use crate::stats::Stats;
 
 mod delivery;
@@ -185,10 +185,11 @@ impl AppServers {
     }
 
     /// Ends the connections that new settings don't allow.
-    pub(crate) fn on_settings(&self, settings: &Settings) {
+    pub(crate) fn on_settings(&self) {
         for server in self.pool.servers() {
-            server.enforce(settings);
+            server.enforce(&self.parts.settings);
         }
+        let settings = self.parts.settings.now();
         if !settings.modes.is_empty() {
             self.end_members(MODE_CHANGED, |member| {
                 member.tunnel.is_none() && settings.is_default_mode(member.hub.as_str())

@@ -25,6 +25,7 @@ use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::app_servers::MODE_CHANGED;
+use crate::client_queue::End;
 use crate::clock::TokenExpiry;
 use crate::connection::long_polling::LongPollingTask;
 use crate::connection::websocket::SocketTask;
@@ -37,6 +38,8 @@ use crate::member::{ClientInfo, Member};
 use crate::peer_messages::{Answer, Ask, ClientReply, ClientRequest};
 use crate::peers::Peers;
 use crate::registry::{InsertError, Registry};
+use crate::revocation::Admission;
+use crate::settings::Live;
 
 mod forwarding;
 
@@ -53,6 +56,7 @@ pub(crate) struct ClientCall {
     pub(crate) connection: String,
     pub(crate) hub: String,
     pub(crate) client: ClientInfo,
+    pub(crate) admission: Admission,
     pub(crate) handshake_timeout_ms: Option<u64>,
     /// How long it may take to its next poll.
     pub(crate) poll_grace_ms: Option<u64>,
@@ -186,7 +190,10 @@ impl Clients {
             },
         };
         match verb {
-            Verb::Poll(_) => poll(&member).await,
+            Verb::Poll(_) => {
+                set_admission(&member, &call.admission, &self.shared.settings);
+                poll(&member).await
+            }
             Verb::Post { body, wait } => post(&member, body, wait).await,
             Verb::Delete => delete(&member).await,
         }
@@ -225,6 +232,7 @@ impl Clients {
             self.registry.remove(&member);
             return Err((503, MODE_CHANGED.into()));
         }
+        set_admission(&member, &call.admission, &self.shared.settings);
         let mut options = self.session;
         options.limits.message_bytes_max = self.message_bytes_max();
         if let Some(wait) = call.handshake_timeout_ms {
@@ -266,10 +274,12 @@ impl Clients {
             if !is_of(&member, call) {
                 return Err((403, Bytes::new()));
             }
+            let (admission, settings) = (call.admission.clone(), self.shared.settings.clone());
             tokio::spawn(async move {
                 if let Some(socket) = socket.await
                     && member.mailbox.socket(socket).is_ok()
                 {
+                    set_admission(&member, &admission, &settings);
                     member.outbox.nudge();
                 }
             });
@@ -290,6 +300,14 @@ impl Clients {
                 }
                 Err(answer)
             }
+        }
+    }
+
+    /// Ends the connections that the current settings have revoked.
+    pub(crate) async fn end_revoked(&self) {
+        for member in self.registry.all() {
+            end_if_revoked(&member, &self.shared.settings);
+            tokio::task::coop::consume_budget().await;
         }
     }
 
@@ -338,6 +356,22 @@ async fn run_socket(start: Start, socket: Coming) {
     match socket.await {
         Some(socket) => Box::new(SocketTask::new(*core, socket)).run().await,
         None => Box::pin(core.finish()).await,
+    }
+}
+
+/// Records under which token and address a registered connection receives from now on.
+fn set_admission(member: &Member, admission: &Admission, settings: &Live) {
+    let former = std::mem::replace(&mut *member.admission.lock(), admission.clone());
+    if former != *admission {
+        end_if_revoked(member, settings);
+    }
+}
+
+/// The client may reconnect, because it may get a new token.
+fn end_if_revoked(member: &Member, settings: &Live) {
+    let checked = member.admission.lock().check(settings);
+    if let Err(reason) = checked {
+        member.outbox.end(End::Retry(reason));
     }
 }
 

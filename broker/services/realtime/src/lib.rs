@@ -37,6 +37,7 @@
 //! 5. Members on healthy nodes don't wait for a silent node (`peer_backlog.rs`).
 //! 6. No node has all the state. A member is known where its socket is, and the leader of a key's partition knows
 //!    which nodes have members of that key.
+//! 7. A connection ends when its access key, its address or its user's session is revoked (`revocation.rs`).
 //!
 //! Not here: the protocol's encoding (`fleetline-signalr`), and TLS and listeners (`fleetline-gateway`). The only
 //! durable state is the modes of hubs, the groups of users and the checkpoints of bridges.
@@ -80,6 +81,7 @@ mod publish;
 mod queue_budget;
 mod registry;
 mod relocated;
+mod revocation;
 mod service;
 mod settings;
 mod stats;

@@ -16,6 +16,7 @@ use crate::key::Key;
 use crate::limits::{APP_QUEUE_FACTOR, QUEUE_FACTOR, QUEUE_MESSAGES_FACTOR, RealtimeLimits};
 use crate::mailbox::Mailbox;
 use crate::pending_invocations::PendingInvocations;
+use crate::revocation::Admission;
 use crate::tunnel::{Route, Tunnel};
 
 /// Header names with their values.
@@ -85,6 +86,8 @@ pub(crate) struct Member {
     pub(crate) id: ConnectionId,
     pub(crate) hub: HubName,
     pub(crate) client: ClientInfo,
+    /// That of the request through which the client receives: its newest poll or socket.
+    pub(crate) admission: Mutex<Admission>,
     pub(crate) transport: Transport,
     /// It can come back on another WebSocket.
     is_resumable: AtomicBool,
@@ -113,6 +116,7 @@ impl Member {
             id,
             hub,
             client,
+            admission: Mutex::default(),
             transport,
             is_resumable: AtomicBool::new(false),
             outbox: Outbox::new(

@@ -294,6 +294,15 @@ pub(crate) struct ClientRequest {
     /// The request's headers for the app server. There is at least one in default mode, and none in serverless mode.
     #[prost(message, repeated, tag = "14")]
     pub(crate) app_headers: Vec<WireHeader>,
+    /// The ID of the access key that has signed the token, or empty.
+    #[prost(bytes = "vec", tag = "15")]
+    pub(crate) key_id: Vec<u8>,
+    /// The client's IP address, or empty.
+    #[prost(string, tag = "16")]
+    pub(crate) address: String,
+    /// The stamp of the user's session, if the token has one.
+    #[prost(string, optional, tag = "17")]
+    pub(crate) session: Option<String>,
 }
 
 fleetline_types::debug_without_secrets!(ClientRequest { kind, connection, hub, user });

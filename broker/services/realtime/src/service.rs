@@ -42,6 +42,7 @@ use crate::peers::Peers;
 use crate::presence::Presence;
 use crate::publish::{PublishError, Publisher};
 use crate::registry::{CONNECTION_SHARDS, Registry};
+use crate::revocation;
 use crate::settings::{Live, Settings};
 use crate::stats::{RealtimeStats, Stats};
 use crate::tokens::Tokens;
@@ -209,9 +210,10 @@ impl Realtime {
         let mut enforced = None;
         loop {
             self.settings.reload().await;
-            let current = self.settings.now();
-            if enforced.replace(current.version) != Some(current.version) {
-                self.parts.app_servers.on_settings(&current);
+            let version = revocation::version(&self.settings);
+            if enforced.replace(version) != Some(version) {
+                self.parts.app_servers.on_settings();
+                self.parts.clients.end_revoked().await;
             }
             tokio::select! {
                 _ = tick.tick() => {
@@ -424,6 +426,10 @@ impl Realtime {
     /// The connections of clients.
     pub(crate) fn clients(&self) -> &Arc<Clients> {
         &self.parts.clients
+    }
+
+    pub(crate) fn cluster(&self) -> &dyn Cluster {
+        &*self.cluster
     }
 
     pub(crate) fn device_hub(&self) -> Arc<dyn DeviceHub> {

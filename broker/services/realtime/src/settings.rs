@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use fleetline_bindings::hashes::number_of;
 use fleetline_hub::cluster::{Cluster, RawSetting};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_outbound::Scope;
@@ -84,6 +85,25 @@ struct StoredKeys {
     secondary: String,
 }
 
+/// Identifies an access key, whether it is the primary or the secondary key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct KeyId(pub(crate) [u8; 8]);
+
+/// One access key, for finding out which key has signed a token.
+#[derive(Clone)]
+pub(crate) struct SigningKey {
+    pub(crate) id: KeyId,
+    /// Contains only this key.
+    pub(crate) keys: AccessKeys,
+}
+
+impl SigningKey {
+    fn new(text: &str) -> Option<SigningKey> {
+        let id = KeyId(number_of(format!("fleetline realtime key id 1 {text}").as_bytes()).to_le_bytes());
+        Some(SigningKey { id, keys: AccessKeys { primary: AccessKey::new(text).ok()?, secondary: None } })
+    }
+}
+
 /// The settings, prepared.
 #[derive(Clone, Default)]
 pub(crate) struct Settings {
@@ -91,6 +111,8 @@ pub(crate) struct Settings {
     pub(crate) version: u64,
     /// Without keys, all callers are rejected.
     pub(crate) keys: Option<AccessKeys>,
+    /// The same keys one by one, the primary key first.
+    pub(crate) signing_keys: Vec<SigningKey>,
     /// The text of the primary key, for the connection string.
     pub(crate) primary: String,
     pub(crate) connection_key: Option<ConnectionKey>,
@@ -131,6 +153,10 @@ impl Settings {
         let keys: StoredKeys = stored.take("accessKeys").unwrap_or_default();
         let secondary = AccessKey::new(&keys.secondary).ok();
         self.keys = AccessKey::new(&keys.primary).ok().map(|primary| AccessKeys { primary, secondary });
+        if self.keys.is_some() {
+            let texts = [keys.primary.as_str(), keys.secondary.as_str()];
+            self.signing_keys = texts.into_iter().filter_map(SigningKey::new).collect();
+        }
         // A secret of its own outlives the rotation of keys; without one the primary key stands in.
         let own: String = stored.take("connectionSecret").unwrap_or_default();
         let secret = if own.is_empty() { &keys.primary } else { &own };
@@ -187,8 +213,8 @@ impl Settings {
 
 /// The current settings, shared by all parts of the service.
 pub(crate) struct Live {
-    cluster: Arc<dyn Cluster>,
-    devices: Arc<dyn DeviceHub>,
+    pub(crate) cluster: Arc<dyn Cluster>,
+    pub(crate) devices: Arc<dyn DeviceHub>,
     read: RwLock<Arc<Settings>>,
 }
 

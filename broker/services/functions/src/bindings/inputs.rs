@@ -16,6 +16,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fleetline_bindings::signalr_api::ConnectionInfo;
+use fleetline_bindings::user_session;
 use fleetline_devices::search::twin_json;
 use fleetline_devices::{Ask, DeviceKey, Request};
 use fleetline_hub::devices::hub::answered;
@@ -162,10 +163,13 @@ fn connection_info(
     let user = expanded(binding, scope, "userId").unwrap_or_default();
     let user = user.as_deref().filter(|user| !user.is_empty());
     let token = expanded(binding, scope, "idToken").unwrap_or_default();
-    let claims = token.map(|token| claims(&token, binding.property("claimTypeList"))).unwrap_or_default();
+    let mut claims = token.map(|token| claims(&token, binding.property("claimTypeList"))).unwrap_or_default();
+    let header = |name: &str| scope.expand(&format!("{{headers.{name}}}")).ok();
+    // The stamp is from the moment when the session was verified. A slow request must not get the stamp of later sessions.
+    claims.retain(|(kind, _)| kind != user_session::CLAIM);
+    claims.extend(header(principal_headers::SESSION).map(|stamp| (user_session::CLAIM.to_owned(), stamp)));
     let core = caller.core;
-    let session_end = scope.expand(&format!("{{headers.{}}}", principal_headers::EXPIRES));
-    let negotiated = match session_end.ok().and_then(|secs| secs.parse::<u64>().ok()) {
+    let negotiated = match header(principal_headers::EXPIRES).and_then(|secs| secs.parse::<u64>().ok()) {
         // Neither the token nor the connection outlasts the session of a signed-in user.
         Some(end_secs) => {
             let left = Duration::from_secs(end_secs.saturating_sub(core.devices.credential_time_ms() / 1000));

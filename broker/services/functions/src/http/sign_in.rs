@@ -14,6 +14,7 @@
 
 pub(super) mod cookies;
 pub(super) mod routes;
+mod session_stamp;
 
 use fleetline_access::oidc::flow::apps::{AppClient, AppUser};
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
@@ -44,6 +45,8 @@ pub(super) struct SignIn<'a> {
     /// Whether the request may use the browser's session (invariant 2).
     is_trusted: bool,
     user: Option<AppUser>,
+    /// Empty without a user.
+    session_stamp: String,
 }
 
 impl<'a> SignIn<'a> {
@@ -63,9 +66,16 @@ impl<'a> SignIn<'a> {
         let is_secure = scheme::recorded(&request.headers) == "https";
         let jar = base().map(|base| Jar::new(cookies, base, is_secure));
         let is_trusted = is_trusted(app, request);
-        let mut this = SignIn { app, settings, rule, jar, is_trusted, user: None };
+        let mut this =
+            SignIn { app, settings, rule, jar, is_trusted, user: None, session_stamp: String::new() };
         if let Some(token) = this.jar.as_ref().filter(|_| is_trusted).and_then(Jar::session) {
-            this.user = this.client().verify(settings, this.now_ms() / 1000, &token);
+            let (client, now_secs) = (this.client(), this.now_ms() / 1000);
+            if let Some(user) = client.verify(settings, now_secs, &token)
+                && let Some(stamp) = session_stamp::of(&client, settings, now_secs, &token)
+            {
+                this.user = Some(user);
+                this.session_stamp = stamp;
+            }
         }
         Ok(Some(this))
     }
@@ -73,7 +83,7 @@ impl<'a> SignIn<'a> {
     /// Tells the app who the user is, if there is one.
     pub(super) fn identify(&self, headers: &mut HeaderMap) {
         if let Some(user) = &self.user {
-            principal_headers::add(headers, user, self.rule);
+            principal_headers::add(headers, user, &self.session_stamp, self.rule);
         }
     }
 

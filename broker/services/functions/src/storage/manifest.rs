@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::FunctionsError;
 
 /// The prefix of the names of apps' settings.
-pub const PREFIX: &str = "function-app/";
+pub const PREFIX: &str = fleetline_bindings::user_session::APP_SETTING_PREFIX;
 /// Bytes of a setting of the hub (`broker/state/cluster`).
 const SETTING_BYTES_MAX: usize = 48 << 10;
 /// How often a change is attempted when it conflicts with another change.

@@ -46,9 +46,8 @@ impl AppServers {
 
     /// `false` if the mode must be stored first.
     fn is_admitted(&self, identity: &Identity, is_weak: bool) -> Result<bool, &'static str> {
-        self.parts.settings.refresh();
+        identity.admission.check(&self.parts.settings)?;
         let settings = self.parts.settings.now();
-        identity.check_key(&settings)?;
         match settings.modes.get(identity.hub.as_str()) {
             Some(Mode::Serverless) if !is_weak => {
                 Err("the hub's mode is `serverless` in the setting `signalr`")

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use fleetline_realtime_protocol::app_server::ServiceMessage;
 use fleetline_realtime_protocol::names::HubName;
-use fleetline_realtime_protocol::token;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::limits::{Load, SERVER_QUEUE};
-use crate::settings::Settings;
+use crate::revocation::Admission;
+use crate::settings::Live;
 
 /// An authenticated app server.
 pub(crate) struct Identity {
@@ -21,15 +21,7 @@ pub(crate) struct Identity {
     /// The ID that all connections of the app server's process share.
     pub(crate) server: String,
     pub(crate) address: SocketAddr,
-    /// The connection outlives its token, but not the key that signed the token.
-    pub(crate) token: String,
-}
-
-impl Identity {
-    pub(super) fn check_key(&self, settings: &Settings) -> Result<(), &'static str> {
-        let is_valid = settings.keys.as_ref().is_some_and(|keys| token::is_signed_by(&self.token, keys));
-        if is_valid { Ok(()) } else { Err("the app server's access key has been replaced") }
-    }
+    pub(crate) admission: Admission,
 }
 
 /// The messages that wait to be written.
@@ -121,10 +113,10 @@ impl ServerConnection {
     }
 
     /// Ends the connection unless the settings allow it.
-    pub(super) fn enforce(&self, settings: &Settings) {
-        if let Err(reason) = self.identity.check_key(settings) {
+    pub(super) fn enforce(&self, settings: &Live) {
+        if let Err(reason) = self.identity.admission.check(settings) {
             self.end(reason);
-        } else if !self.is_weak && !settings.is_default_mode(self.hub()) {
+        } else if !self.is_weak && !settings.now().is_default_mode(self.hub()) {
             self.end("the hub is no longer in default mode");
         }
     }

@@ -156,7 +156,7 @@ impl AppServers {
         server.send(&ServiceMessage::Handshake(""));
         self.pool.insert(&server).map_err(Failure::Refused)?;
         // A change of the settings just before the insertion hasn't seen this connection.
-        server.enforce(&self.parts.settings.now());
+        server.enforce(&self.parts.settings);
         Ok(server)
     }
 

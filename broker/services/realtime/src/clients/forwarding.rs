@@ -7,6 +7,8 @@ use fleetline_realtime_protocol::token::Claim;
 use super::{ClientCall, PollKind, Verb};
 use crate::member::{ClientInfo, Headers};
 use crate::peer_messages::{ClientRequest, WireClaim, WireHeader};
+use crate::revocation::Admission;
+use crate::settings::KeyId;
 
 /// Encodes a request for the owner of the connection.
 pub(super) fn to_wire(call: &ClientCall, verb: Verb) -> ClientRequest {
@@ -23,6 +25,9 @@ pub(super) fn to_wire(call: &ClientCall, verb: Verb) -> ClientRequest {
         handshake_ms: call.handshake_timeout_ms.unwrap_or_default(),
         poll_grace_ms: call.poll_grace_ms.unwrap_or_default(),
         close_at_secs: call.close_at_secs.unwrap_or_default(),
+        key_id: call.admission.key.map(|id| id.0.to_vec()).unwrap_or_default(),
+        address: call.admission.address.map(|address| address.to_string()).unwrap_or_default(),
+        session: call.admission.session.as_deref().map(str::to_owned),
         ..ClientRequest::default()
     };
     match verb {
@@ -65,6 +70,11 @@ pub(super) fn from_wire(request: ClientRequest, wait: Duration) -> Option<(Clien
             query: request.query,
             app_headers: (!headers.is_empty()).then_some(headers),
         },
+        admission: Admission {
+            key: request.key_id.try_into().ok().map(KeyId),
+            address: request.address.parse().ok(),
+            session: request.session.map(String::into_boxed_str),
+        },
         handshake_timeout_ms: some(request.handshake_ms),
         poll_grace_ms: some(request.poll_grace_ms),
         close_at_secs: some(request.close_at_secs),
@@ -93,11 +103,13 @@ mod tests {
             Verb::Post { body: Bytes::from_static(b"{}"), wait: Some(WAIT) },
             Verb::Delete,
         ];
-        for client in [known, ClientInfo::default()] {
+        let admitted = Admission::new(KeyId([7; 8]), ([10, 1, 2, 3], 4).into(), Some("stamp".into()));
+        for (client, admission) in [(known, admitted), Default::default()] {
             let call = ClientCall {
                 connection: "c".to_owned(),
                 hub: "chat".to_owned(),
                 client,
+                admission,
                 handshake_timeout_ms: Some(1),
                 poll_grace_ms: None,
                 close_at_secs: Some(2),

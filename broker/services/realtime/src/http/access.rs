@@ -1,5 +1,6 @@
 //! Authenticates clients, app servers and back ends by tokens that are signed with the access keys.
 
+use fleetline_bindings::user_session;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_realtime_protocol::access_key::AccessKeys;
 use fleetline_realtime_protocol::audience::Audience;
@@ -10,8 +11,9 @@ use http::header::{HOST, HeaderMap, UPGRADE};
 
 use super::errors;
 use crate::console_hub::{self, CONSOLE_HUB};
+use crate::revocation::{Admission, SESSION_ENDED};
 use crate::service::Realtime;
-use crate::settings::Settings;
+use crate::settings::{KeyId, Settings};
 use crate::tokens::Tokens;
 
 /// A client whose token is good.
@@ -19,6 +21,7 @@ use crate::tokens::Tokens;
 pub(super) struct Caller {
     pub(super) hub: HubName,
     pub(super) claims: Claims,
+    pub(super) admission: Admission,
     /// Its query without secrets.
     pub(super) query: String,
     /// The value of its `id` parameter.
@@ -46,9 +49,14 @@ pub(super) async fn client(
     let token = request.bearer_token().map(str::to_owned).or_else(|| parameter(query, "access_token"));
     let endpoints = endpoints(tokens, settings, &request.headers);
     let audience = Audience::Client { endpoints: &endpoints, hub: hub.as_str() };
-    let mut claims = check(settings, token.as_deref(), |token, keys| {
+    let (key_id, mut claims) = check(settings, token.as_deref(), |token, keys| {
         token::verify(token, keys, audience, tokens.now_secs())
     })?;
+    let session: Option<Box<str>> = claims.values(user_session::CLAIM).next().map(Box::from);
+    if session.as_ref().is_some_and(|stamp| !user_session::is_current(realtime.cluster(), stamp)) {
+        return Err(RestError::new(StatusCode::UNAUTHORIZED, SESSION_ENDED));
+    }
+    let admission = Admission::new(key_id, request.peer().address, session);
     let mut id = parameter(query, "id");
     // Polls and posts open their connection on the node that has negotiated it.
     let may_open = request.path().contains("/negotiate") || request.headers.contains_key(UPGRADE);
@@ -58,8 +66,9 @@ pub(super) async fn client(
         needs_app_server = realtime.latest_settings().await.is_default_mode(hub.as_str());
     }
     if needs_app_server {
-        claims.items = check(settings, token.as_deref(), token::app_claims)?;
+        claims.items = check(settings, token.as_deref(), token::app_claims)?.1;
     }
+    claims.items.retain(|claim| claim.kind != user_session::CLAIM);
     if hub.as_str() == CONSOLE_HUB {
         let versions = console_hub::access_versions(&**request.hub());
         if !settings.console_key.as_ref().is_some_and(|key| key.has_made(&claims, &versions)) {
@@ -74,25 +83,24 @@ pub(super) async fn client(
         // The redirect repeats the app's query, which may have an `id` of its own. The client appends its token.
         id = parameter(kept.remove(last), "id");
     }
-    Ok(Caller { hub, claims, query: kept.join("&"), id, needs_app_server })
+    Ok(Caller { hub, claims, admission, query: kept.join("&"), id, needs_app_server })
 }
 
-/// Checks an app server's request, and returns its hub, its token and the token's claims.
+/// Checks an app server's request, and returns its hub, the key that has signed its token, and the token's claims.
 pub(super) fn app_server(
     tokens: &Tokens,
     settings: &Settings,
     request: &RestRequest,
-) -> Result<(HubName, String, Claims), RestError> {
+) -> Result<(HubName, KeyId, Claims), RestError> {
     let hub = hub_of(request.raw_query())?;
     let endpoints = endpoints(tokens, settings, &request.headers);
-    let token = request.bearer_token();
-    let claims = check(settings, token, |token, keys| {
+    let (key_id, claims) = check(settings, request.bearer_token(), |token, keys| {
         token::verify_server(token, keys, &endpoints, hub.as_str(), tokens.now_secs())
     })?;
     if hub.as_str() == CONSOLE_HUB {
         return Err(reserved());
     }
-    Ok((hub, token.unwrap_or_default().to_owned(), claims))
+    Ok((hub, key_id, claims))
 }
 
 fn hub_of(query: &str) -> Result<HubName, RestError> {
@@ -127,12 +135,21 @@ fn endpoints(tokens: &Tokens, settings: &Settings, headers: &HeaderMap) -> Vec<S
     endpoints
 }
 
+/// Verifies a token, and also returns the key that has signed it.
 fn check<T>(
     settings: &Settings,
     token: Option<&str>,
-    verify: impl FnOnce(&str, &AccessKeys) -> Result<T, TokenError>,
-) -> Result<T, RestError> {
-    let keys = settings.keys.as_ref().ok_or_else(errors::no_keys)?;
+    verify: impl Fn(&str, &AccessKeys) -> Result<T, TokenError>,
+) -> Result<(KeyId, T), RestError> {
+    if settings.signing_keys.is_empty() {
+        return Err(errors::no_keys());
+    }
     let token = token.ok_or_else(|| RestError::new(StatusCode::UNAUTHORIZED, "a token is required"))?;
-    verify(token, keys).map_err(|error| RestError::new(StatusCode::UNAUTHORIZED, error.to_string()))
+    settings
+        .signing_keys
+        .iter()
+        .map(|key| verify(token, &key.keys).map(|verified| (key.id, verified)))
+        .find(|result| !matches!(result, Err(TokenError::Signature)))
+        .unwrap_or(Err(TokenError::Signature))
+        .map_err(|error| RestError::new(StatusCode::UNAUTHORIZED, error.to_string()))
 }

@@ -130,6 +130,7 @@ fn client_call(id: &str, hub: &str, caller: &Caller) -> ClientCall {
             query: caller.query.clone(),
             app_headers: None,
         },
+        admission: caller.admission.clone(),
         handshake_timeout_ms: caller.claims.handshake_timeout_ms,
         poll_grace_ms: caller.claims.poll_grace_ms,
         close_at_secs: caller.claims.close_at_secs,

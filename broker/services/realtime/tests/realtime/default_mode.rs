@@ -142,6 +142,10 @@ async fn a_server_connection_outlives_its_token_but_not_its_key() {
     change_setting(&world, |value| {
         value["accessKeys"] = json!({ "primary": "new", "secondary": value["accessKeys"]["primary"] })
     });
+    // The client's own token must have the new key.
+    while nodes[1].service.connection_string().is_none_or(|string| !string.contains("AccessKey=new;")) {
+        tokio::task::yield_now().await;
+    }
     let (mut client, _) = server.client(&world, &nodes[1]).await;
     change_setting(&world, |value| value["accessKeys"]["secondary"] = json!("newer"));
     assert!(server.text(15, 1).await.contains("key has been replaced"));

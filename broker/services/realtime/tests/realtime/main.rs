@@ -9,6 +9,7 @@ mod nodes;
 mod polling;
 mod rest;
 mod resuming;
+mod revocation;
 mod sockets;
 mod taught;
 mod web;

@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use fleetline_access::audit::Audit;
 use fleetline_access::oidc::testkit::{APP_CLIENT, SECRET, TestIssuer};
+use fleetline_bindings::user_session;
 use fleetline_types::percent;
 
 use super::*;
@@ -181,7 +182,8 @@ async fn a_user_signs_in_at_any_node_and_under_both_host_names() {
                 serde_json::from_slice(&BASE64.decode(&headers["x-ms-client-principal"]).unwrap()).unwrap();
             let role = json!({ "typ": principal["role_typ"], "val": "staff" });
             assert!(principal["claims"].as_array().unwrap().contains(&role), "{principal}");
-            assert_eq!(info["url"], "https://fleet/client/?user=248289");
+            let stamp = &headers["x-ms-client-principal-session"];
+            assert_eq!(info["url"], format!("https://fleet/client/?user=248289&fleetline.session={stamp}"));
             assert_eq!(
                 info["accessToken"],
                 format!("token until {}", headers["x-ms-client-principal-expires"])
@@ -213,7 +215,9 @@ async fn callers_cannot_name_a_user() {
     }
     browser.sign_in("/api/page", staff()).await;
     browser.send("POST", target, &[FORGED], &body).await;
-    assert_eq!(site.last_call().1["url"], "https://fleet/client/?user=248289");
+    let (headers, info) = site.last_call();
+    let stamp = &headers["x-ms-client-principal-session"];
+    assert_eq!(info["url"], format!("https://fleet/client/?user=248289&fleetline.session={stamp}"));
 
     let of_workflow =
         http::Request::post("/").header("x-ms-client-principal", "e30=").body(Bytes::new()).unwrap();
@@ -348,6 +352,31 @@ async fn a_session_lasts_as_long_as_the_setting_says() {
         site.rig.world.advance(std::time::Duration::from_secs(3600));
         for _node in 0..2 {
             assert_eq!(browser.get("/api/page").await.status, status);
+        }
+    }
+}
+
+/// The second negotiation comes after a rotation, when the session's key is no longer the primary key.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_stamp_of_a_session_is_current_as_long_as_the_session_is_valid() {
+    let site = Site::start().await;
+    let rotate = |key: &str| {
+        site.rig.world.hub.set(|settings| {
+            let owner = settings.policies.get_mut("iothubowner").unwrap();
+            owner.secondary_key = std::mem::replace(&mut owner.primary_key, BASE64.encode(key));
+        });
+    };
+    rotate("the key of the session");
+    let mut browser = site.browser(OWN_HOST);
+    browser.sign_in("/api/page", staff()).await;
+    let mut stamps = Vec::new();
+    for (key, is_valid) in [("the second key", true), ("the third key", false)] {
+        assert_eq!(browser.send("POST", "/api/negotiate", &[], "").await.status, 200);
+        stamps.push(site.last_call().0["x-ms-client-principal-session"].clone());
+        rotate(key);
+        assert_eq!(browser.get("/api/page").await.status == 200, is_valid);
+        for stamp in &stamps {
+            assert_eq!(user_session::is_current(&*site.rig.views[0], stamp), is_valid, "{stamp}");
         }
     }
 }
