@@ -220,6 +220,26 @@ def emqx() -> None:
         configure({})
 
 
+@case("topics.auth_service.gains", "lone")
+def gains() -> None:
+    """An open connection gets a rule that the service adds, and ends when the service takes it away."""
+    service = Service()
+    rules = [{"permission": "allow", "action": "all", "topic": f"cars/{number}/#"} for number in (1, 2)]
+    service.fields = {"acl": rules[:1]}
+    configure({"url": service.url, "revocationSeconds": 4})
+    try:
+        with new_stage() as stage:
+            ann = come(stage, "driver").subscribe("cars/#")
+            equal(publish_code(ann, "cars/2/horn", 1), NOT_AUTHORIZED, "the PUBACK without the rule")
+            service.fields = {"acl": rules}
+            until("the rule applies", lambda: ann.subscribe_all(("cars/2/state", 1)) == [1])
+            ann.publish("cars/2/horn", "on").gets("on")
+            service.fields = {"acl": rules[:1]}
+            ann.ends(NOT_AUTHORIZED)
+    finally:
+        configure({})
+
+
 async def connect(port: int, number: int) -> asyncio.StreamWriter:
     """Tries again while the node is busy, as devices do."""
     while True:

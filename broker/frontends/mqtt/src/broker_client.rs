@@ -27,6 +27,7 @@ mod connection;
 mod delivery;
 mod disconnect;
 pub(crate) mod event_loop;
+mod gained_permissions;
 mod inbound;
 mod keep_alive_and_expiry;
 mod limits;

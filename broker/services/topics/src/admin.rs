@@ -18,7 +18,7 @@ use crate::service::Topics;
 use crate::topic_rules::placement;
 
 impl Topics {
-    /// Changes a client, or deletes it if there is no `change`. With `waits`, no node serves its old connections afterwards.
+    /// Changes a client, or deletes it if there is no `change`. With `waits`, no node uses a revoked permission afterwards.
     pub(crate) async fn change_client(
         self: &Arc<Self>,
         name: &str,

@@ -3,9 +3,11 @@
 //! Not here: the meaning of a permission's filter and the formats of password hashes (`protocol/acl`).
 
 mod admission;
+mod admitted;
 mod auth_service;
 pub(crate) mod change;
 pub(crate) mod grant;
+mod inclusion;
 pub(crate) mod last_refusal;
 mod passwords;
 pub(crate) mod permissions;
@@ -14,6 +16,7 @@ pub(crate) mod revocation;
 pub(crate) mod rows;
 
 pub use self::admission::Credentials;
+pub use self::admitted::Admitted;
 pub use self::auth_service::LoginError;
 pub(crate) use self::change::Change;
 pub use self::grant::GrantRow;

@@ -218,7 +218,8 @@ impl Topics {
         Ok(json_response(StatusCode::OK, &client))
     }
 
-    /// The client's connections are closed. With `wait=false`, the request doesn't wait for an unresponsive node.
+    /// The client's connections are closed, unless they only gain permissions. With `wait=false`, the request doesn't wait
+    /// for an unresponsive node.
     async fn write_client(
         self: Arc<Self>,
         mut request: RestRequest,

@@ -82,17 +82,9 @@ fn is_local(context: &MqttContext, address: IpAddr) -> bool {
 /// Keeps a client whose permissions come from its address at addresses that have the same permissions.
 pub(crate) fn restrict_moves(connection: &Connection, moves: &MoveRule) {
     let client = &connection.client;
-    if let Some(bound) = client.rights.bound_address(&client.context.gateway.hub.settings()) {
-        moves.restrict(move |address| address.to_canonical() == bound);
-    }
-    if client.rights.name().is_some() {
-        return;
-    }
     let context = client.context.clone();
-    if client.rights.anonymous_from().is_some() {
-        let rights = client.rights.clone();
-        let id = client.id.clone();
-        moves.restrict(move |address| rights.is_anonymous_at(&context.gateway.hub.settings(), address, &id));
+    if let Some(admitted) = client.admitted.clone() {
+        moves.restrict(move |address| admitted.is_valid_at(&context.gateway.hub.settings(), address));
     } else {
         moves.restrict(move |address| is_local(&context, address.to_canonical()));
     }

@@ -1,6 +1,7 @@
 //! A connected client: who it is, what was negotiated with it, and the services that it uses.
 //!
-//! All parts of a connection borrow it. After CONNECT only the lease on its permissions changes (`revocation`).
+//! All parts of a connection borrow it. After CONNECT only its permissions (`gained_permissions`) and the lease on them
+//! (`revocation`) change.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 
 use fleetline_hub::devices::connections::Registered;
 use fleetline_mqtt::{DecodeError, Packet, Version, reason};
-use fleetline_topics_service::clients::Rights;
+use fleetline_topics_service::clients::{Admitted, Rights};
 use fleetline_topics_service::{Broker, Topics};
 use fleetline_types::TimestampMs;
 
@@ -30,6 +31,8 @@ pub(super) struct Client {
     pub(super) terms: ConnectionLimits,
     pub(super) address: SocketAddr,
     pub(super) rights: Rights,
+    /// Has the latest permissions; `None` if they never change.
+    pub(super) admitted: Option<Arc<Admitted>>,
     /// The client has logged in with an authentication method, so it may send AUTH.
     pub(super) has_method: bool,
     /// The client is a bridge that speaks MQTT 3.1.1.

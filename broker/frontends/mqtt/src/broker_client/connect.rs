@@ -11,7 +11,7 @@ use fleetline_hub::http::mount::PeerInfo;
 use fleetline_mqtt::{ConnAck, Connect, Dialect, Limits, Packet, Sender, Version, encode, reason};
 use fleetline_settings::definitions::mqtt::MQTT;
 use fleetline_settings::definitions::oidc::OIDC;
-use fleetline_topics_service::clients::Rights;
+use fleetline_topics_service::clients::{Admitted, Rights};
 use fleetline_topics_service::sessions::{Journal, OpenRequest, Opened, Session};
 use fleetline_topics_service::{Broker, Topics, TopicsError, connection_key};
 use fleetline_types::TimestampMs;
@@ -156,7 +156,7 @@ async fn begin(
         (false, None) => Credential::Own,
     };
     registered.link.rest_on(Grant::new(peer, basis));
-    broker.clients.stay(&rights, &client, &registered.link).await;
+    let admitted = broker.clients.stay(&rights, &client, &registered.link).await;
     let place = ConnectionPlace { connection: registered.link.id, ..gateway.hub.place() };
     let login = connect.username.unwrap_or_default().to_owned();
     let address = peer.address.to_string();
@@ -173,7 +173,7 @@ async fn begin(
         context.report(subject, Event::SessionNotKept, "", &explain("no_session_expiry"));
     }
     tracing::debug!(client = ?session.client, number = session.number, ?place, present, "a session is open");
-    let login = Login { registered, rights, session, journal };
+    let login = Login { registered, rights, admitted, session, journal };
     let mut connection = new_connection(context, topics, broker, peer, connect, terms, login);
     let resumed =
         persistent_session::resume(&connection.client, &mut connection.session, &mut connection.delivery)
@@ -189,6 +189,7 @@ async fn begin(
 struct Login {
     registered: Registered,
     rights: Rights,
+    admitted: Option<Arc<Admitted>>,
     session: Session,
     journal: Journal,
 }
@@ -202,7 +203,7 @@ fn new_connection(
     terms: ConnectionLimits,
     login: Login,
 ) -> Box<Connection> {
-    let Login { registered, rights, session, journal } = login;
+    let Login { registered, rights, admitted, session, journal } = login;
     let window = connect.properties.receive_maximum.min(WINDOW_MAX);
     let mut outbound = Outbound::new(window, connect.properties.maximum_packet_size, &session.row);
     outbound.allows_control_characters = context.gateway.hub.settings().get(&MQTT).allow_control_characters;
@@ -220,6 +221,7 @@ fn new_connection(
         terms,
         address: peer.address,
         rights,
+        admitted,
         has_method: connect.properties.authentication_method.is_some(),
         is_bridge: connect.properties.is_bridge,
     };

@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::connection::Connection;
 use super::tls_records::split_off_last_packet;
-use super::{disconnect, persistent_session, revocation};
+use super::{disconnect, gained_permissions, persistent_session, revocation};
 use crate::close_reason::{Close, broken, taken_over};
 
 /// Serves a client whose session is open, until its connection ends. Rare steps are boxed, so that the future stays small.
@@ -67,6 +67,11 @@ impl Connection {
                 share.pause_during(Box::pin(self.confirm_rights())).await?;
             }
             let hands_over = self.lifetime.check_link(&self.client)?;
+            if self.lifetime.has_gained {
+                share.pause_during(Box::pin(self.apply_gained_permissions())).await?;
+                // That may have taken long enough for a revocation.
+                continue;
+            }
             self.publisher.inbound.failed()?;
             if let Some(wait) = self.handle_input(input, &mut output)? {
                 share.pause_during(Box::pin(self.wait_and_handle_input(wait, input, &mut output))).await?;
@@ -162,7 +167,8 @@ impl Connection {
         let sessions = &self.client.broker.sessions;
         let has_changed = self.publisher.inbound.poll_changed(sessions, &self.session.stored, cx).is_ready()
             || !self.lifetime.hands_over() && self.delivery.poll_changed(cx).is_ready()
-            || self.client.registered.link.poll_changed(cx, u64::MAX).is_ready();
+            || self.client.registered.link.poll_changed(cx, u64::MAX).is_ready()
+            || self.lifetime.has_gained;
         if has_changed { Poll::Ready(Ok(())) } else { timer.poll(cx).map(|()| self.on_timer()) }
     }
 
@@ -216,6 +222,12 @@ impl Connection {
 
     async fn confirm_rights(&mut self) -> Result<(), Close> {
         revocation::confirm_rights(&mut self.client, &mut self.lifetime).await
+    }
+
+    async fn apply_gained_permissions(&mut self) -> Result<(), Close> {
+        self.lifetime.has_gained = false;
+        self.sys_topics.send_soon();
+        gained_permissions::apply(&mut self.client, &mut self.session, &mut self.delivery).await
     }
 
     async fn read_and_send(&mut self, output: &mut Vec<u8>) -> Result<(), Close> {

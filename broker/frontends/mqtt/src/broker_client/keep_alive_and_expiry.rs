@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use fleetline_hub::devices::connections::Link;
 use fleetline_mqtt::reason;
+use fleetline_topics_service::clients::Admitted;
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -32,11 +33,19 @@ pub(super) struct Lifetime {
     token_expiry: Option<TokenExpiry>,
     /// Set once a new connection waits for the session.
     handover_ends: Option<Instant>,
+    /// The link has signaled new permissions, which the event loop has yet to apply.
+    pub(super) has_gained: bool,
 }
 
 impl Lifetime {
     pub(super) fn new(idle_timeout: Duration, token_expiry: Option<TokenExpiry>) -> Lifetime {
-        Lifetime { idle_timeout, last_activity: Instant::now(), token_expiry, handover_ends: None }
+        Lifetime {
+            idle_timeout,
+            last_activity: Instant::now(),
+            token_expiry,
+            handover_ends: None,
+            has_gained: false,
+        }
     }
 
     /// How long the client may be silent.
@@ -106,6 +115,7 @@ impl Lifetime {
         if bits & Link::LAPSED != 0 {
             return Err(lapsed(client));
         }
+        self.has_gained |= bits & Admitted::GAINED != 0;
         if bits & Link::CLOCK_STEPPED != 0 {
             self.token_expiry = self.token_expiry.and_then(|expiry| expiry.after_clock_step(&client.context));
         }

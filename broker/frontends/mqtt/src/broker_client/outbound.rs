@@ -116,7 +116,7 @@ struct Progress {
     retained_topics: BTreeMap<u32, String>,
     /// The bytes of those topics.
     retained_bytes: usize,
-    /// The in-flight messages of an earlier connection whose topics are forbidden. They wait for a later connection.
+    /// The in-flight messages of an earlier connection whose topics are forbidden. They wait for their permission.
     withheld: Vec<InFlight>,
 }
 
@@ -419,6 +419,22 @@ impl Outbound {
             progress.withheld.extend(self.to_resend.pop_front());
         }
         has_room
+    }
+
+    /// Returns the withheld messages to [`Outbound::to_resend`], because the permissions have changed.
+    pub(super) fn resend_withheld(&mut self) {
+        let Some(progress) = &mut self.progress else { return };
+        for sent in progress.withheld.drain(..).rev() {
+            self.to_resend.push_front(sent);
+        }
+    }
+
+    /// Moves a cursor back over these offsets, for a subscription that resumes. That subscription counts as offline for them.
+    pub(super) fn rewind(&mut self, partition: PartitionId, back: Range<Offset>) {
+        if let Some(progress) = &mut self.progress {
+            progress.sent_up_to.insert(partition, back.start);
+        }
+        self.set_offline_until(partition, back.end);
     }
 
     /// [MQTT-2.3.1-4]: a packet ID that isn't in use.

@@ -13,6 +13,7 @@ use super::client::Client;
 use super::delivery::Delivery;
 use super::open_session::OpenSession;
 use super::shared_subscriptions::share_of;
+use super::subscriber::Subscriber;
 use super::withheld::Withheld;
 use crate::refusal_log::Event;
 
@@ -25,7 +26,7 @@ fn rows(offsets: &BTreeMap<PartitionId, Offset>) -> Vec<CursorRow> {
     offsets.iter().map(row).collect()
 }
 
-fn offsets(rows: &[CursorRow]) -> BTreeMap<PartitionId, Offset> {
+pub(super) fn offsets(rows: &[CursorRow]) -> BTreeMap<PartitionId, Offset> {
     rows.iter().map(|row| (PartitionId(row.partition), Offset(row.next))).collect()
 }
 
@@ -44,21 +45,22 @@ pub(super) fn update_row(client: &Client, session: &mut OpenSession, delivery: &
     session.stored.row.open = outbound.rows();
     *session.journal.retained_topics() = outbound.retained_topics();
     session.stored.row.withheld = subscriber.withheld.row(&client.rights);
-    let row = |number: &u32| {
-        let subscription = subscriber.subscriptions.get(number)?;
-        let row = SubscriptionRow { since: rows(&subscription.since), ..subscription.row.clone() };
-        if subscription.is_suspended {
-            return Some(row);
-        }
-        let retained =
-            subscriber.retained.get(*number).map(|pending| pending.messages.row(rows(&pending.until)));
-        let taken = subscriber.shared.taken(*number);
-        Some(SubscriptionRow { retained, taken, ..row })
-    };
-    session.update_subscriptions(&subscriber.subscriptions, row);
+    session.update_subscriptions(&subscriber.subscriptions, |number| subscription_row(subscriber, *number));
 }
 
-/// Restarts the subscriptions of a resumed session. Those that its login may not use stay suspended for this connection.
+/// The stored form of a subscription.
+pub(super) fn subscription_row(subscriber: &Subscriber, number: u32) -> Option<SubscriptionRow> {
+    let subscription = subscriber.subscriptions.get(&number)?;
+    let row = SubscriptionRow { since: rows(&subscription.since), ..subscription.row.clone() };
+    if subscription.is_suspended {
+        return Some(row);
+    }
+    let retained = subscriber.retained.get(number).map(|pending| pending.messages.row(rows(&pending.until)));
+    let taken = subscriber.shared.taken(number);
+    Some(SubscriptionRow { retained, taken, ..row })
+}
+
+/// Restarts the subscriptions of a resumed session. Those that its login may not use are suspended.
 pub(super) async fn resume(
     client: &Client,
     session: &mut OpenSession,

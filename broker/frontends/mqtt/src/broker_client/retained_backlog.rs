@@ -84,6 +84,11 @@ impl RetainedBacklog {
         self.pending.get(&number).or_else(|| self.waiting.as_ref()?.pending.get(&number)).map(Box::as_ref)
     }
 
+    pub(super) fn get_mut(&mut self, number: u32) -> Option<&mut PendingRetained> {
+        let waiting = self.waiting.as_mut().and_then(|waiting| waiting.pending.get_mut(&number));
+        self.pending.get_mut(&number).or(waiting).map(Box::as_mut)
+    }
+
     /// Makes a subscription get the retained messages of this cursor, up to the offsets `until`. It first gets the log up to them.
     pub(super) fn add(
         &mut self,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use fleetline_hub::devices::connections::Link;
 use fleetline_mqtt::reason;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 
 use super::client::Client;
 use super::keep_alive_and_expiry::{Lifetime, lapsed};
@@ -26,26 +26,31 @@ pub(super) fn has_stale_permissions(client: &Client) -> bool {
 
 /// Waits until the permissions are known to be current, or the connection has to end.
 pub(super) async fn confirm_rights(client: &mut Client, lifetime: &mut Lifetime) -> Result<(), Close> {
-    let link = &client.registered.link;
-    let interrupted = poll_fn(|cx| link.poll_changed(cx, u64::MAX));
-    let is_renewed = tokio::select! {
-        biased;
-        () = client.broker.clients.renew(&mut client.rights) => true,
-        () = interrupted => false,
-        () = sleep(LEASE_WAIT_MAX) => false,
-    };
-    if link.has(Link::LAPSED) {
-        Err(lapsed(client))
-    } else if is_renewed {
-        Ok(())
-    } else if lifetime.check_link(client)? {
-        Err(taken_over())
-    } else {
-        client.report(
-            Event::Disconnected,
-            "",
-            &"the node can't reach the cluster to confirm the client's permissions",
-        );
-        Err(Close::error(reason::SERVER_BUSY, "unavailable"))
+    let given_up = Instant::now() + LEASE_WAIT_MAX;
+    // Not every signal of the link ends the connection.
+    while Instant::now() < given_up {
+        let link = &client.registered.link;
+        let interrupted = poll_fn(|cx| link.poll_changed(cx, u64::MAX));
+        let is_renewed = tokio::select! {
+            biased;
+            () = client.broker.clients.renew(&mut client.rights) => true,
+            () = interrupted => false,
+            () = sleep_until(given_up) => false,
+        };
+        if link.has(Link::LAPSED) {
+            return Err(lapsed(client));
+        }
+        if is_renewed {
+            return Ok(());
+        }
+        if lifetime.check_link(client)? {
+            return Err(taken_over());
+        }
     }
+    client.report(
+        Event::Disconnected,
+        "",
+        &"the node can't reach the cluster to confirm the client's permissions",
+    );
+    Err(Close::error(reason::SERVER_BUSY, "unavailable"))
 }

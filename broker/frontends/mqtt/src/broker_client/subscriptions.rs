@@ -116,7 +116,7 @@ impl Subscriptions {
         self.by_number.get(number).map(Box::as_ref)
     }
 
-    /// The caller must not change the filter or `since`.
+    /// The caller must not change the filter, or the partitions in `since`.
     pub(super) fn get_mut(&mut self, number: &u32) -> Option<&mut Subscription> {
         self.by_number.get_mut(number).map(Box::as_mut)
     }

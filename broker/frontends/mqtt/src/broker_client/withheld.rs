@@ -1,7 +1,7 @@
 //! The messages that a persistent session has skipped because a change of permissions forbids their topics.
 //!
 //! A partly forbidden subscription keeps delivering its other topics, so its cursor advances. The session lists the skipped
-//! messages, and a later connection with other permissions reads them again.
+//! messages, and reads them again when its permissions have changed.
 //!
 //! Invariant: the list is saved together with the cursors, so a message is either listed or read from the log again.
 

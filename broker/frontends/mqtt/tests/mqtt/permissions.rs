@@ -1,4 +1,5 @@
-//! Deny rules, anonymous clients, names with a slash, and clients that are revoked while their node is silent.
+//! Deny rules, gained permissions, anonymous clients, names with a slash, and clients that are revoked while
+//! their node is silent.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use fleetline_hub::devices::hub::LeaseState;
 use fleetline_mqtt::{Connect, Publish, QoS, Version, Will, encode};
 use fleetline_mqtt_front::serve_movable;
 use fleetline_topics::partitioning::PARTITIONS_SETTING;
-use fleetline_topics_service::clients::ClientRow;
+use fleetline_topics_service::clients::{Admitted, ClientRow};
 use fleetline_topics_service::{Topics, TopicsOptions};
 use serde_json::json;
 
@@ -238,6 +239,163 @@ async fn a_session_from_before_level_4_withholds_what_becomes_forbidden() {
     assert_eq!(finish(&mut return_after(&world, guest, "other").await).await, "orders/pump/1");
 }
 
+/// Waits until the node has reviewed its connections after a change of the settings.
+async fn settings_followed() {
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+}
+
+/// Removes the deny rules of `guest`, which is a pure gain.
+async fn deny_nothing(world: &World) {
+    world.hub.put("mqtt-groups", "{}");
+    settings_followed().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_open_connection_uses_the_permissions_that_its_client_gains() {
+    let (world, topics) = world().await;
+    let clients = &topics.opened().unwrap().clients;
+    let allow = async |filters: &[&str]| {
+        let publish: Vec<String> = filters.iter().map(|filter| (*filter).to_owned()).collect();
+        let row = ClientRow {
+            password: SECRET.to_owned(),
+            subscribe: publish.clone(),
+            publish,
+            ..ClientRow::default()
+        };
+        clients.put("guest", Some(&row)).await.unwrap();
+        clients.review("guest").await.unwrap();
+    };
+    allow(&["a/#"]).await;
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), Some("+/guest")).await;
+    let will = Some(Will { topic: "a/guest", payload: b"offline", ..Will::default() });
+    let mut guest =
+        connect_accepted(&world, &Connect { will, ..login("guest", "guest") }, Some("+/wide")).await;
+    let share = [("$share/g/b/jobs", QoS::AtLeastOnce)];
+    assert_eq!(guest.subscribe(2, &share).await, "suback 2 [80]");
+
+    allow(&["a/#", "b/#"]).await;
+    retain(&mut owner, &["c/wide", "b/wide"]).await;
+    assert_eq!(finish(&mut guest).await, "b/wide");
+    assert_eq!(guest.subscribe(3, &share).await, "suback 3 [01]");
+    retain(&mut owner, &["b/jobs"]).await;
+    assert_eq!(finish(&mut guest).await, "b/jobs");
+    retain(&mut guest, &["c/guest", "b/guest"]).await;
+    assert_eq!(finish(&mut owner).await, "b/guest");
+
+    // The stored scope has grown, so the messages of the gained topics wait while they are forbidden again.
+    allow(&["a/#"]).await;
+    assert_eq!(guest.until_end().await, [""; 0]);
+    assert_eq!(finish(&mut owner).await, "a/guest");
+    retain(&mut owner, &["b/wide", "c/wide", "a/wide"]).await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), None).await;
+    assert_eq!(finish(&mut guest).await, "a/wide");
+    allow(&["#"]).await;
+    assert_eq!(finish(&mut guest).await, "b/wide");
+    assert_eq!(guest.now().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_suspended_subscription_resumes_on_the_open_connection() {
+    let (world, _) = world().await;
+    let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
+    guest.subscribe(2, &[("news/#", QoS::AtLeastOnce)]).await;
+    retain(&mut owner, &["orders/unacknowledged"]).await;
+    assert_eq!(topic(&mut guest).await, "orders/unacknowledged");
+    let mut guest = return_after(&world, guest, "orders/#").await;
+    retain(&mut owner, &["orders/1", "news/1", "orders/2", "news/2"]).await;
+    assert_eq!([finish(&mut guest).await, finish(&mut guest).await], ["news/1", "news/2"]);
+
+    deny_nothing(&world).await;
+    retain(&mut owner, &["news/3", "orders/3"]).await;
+    for expected in ["orders/unacknowledged", "orders/1", "orders/2", "news/3", "orders/3"] {
+        assert_eq!(finish(&mut guest).await, expected);
+    }
+    assert_eq!(guest.now().await, None);
+    assert_eq!(return_after(&world, guest, "other").await.now().await, None);
+}
+
+/// The client's window is full, so the session is saved before any of the backlog is sent.
+#[tokio::test(start_paused = true)]
+async fn a_resumed_backlog_goes_before_queued_messages_and_outlasts_the_connection() {
+    for reconnects in [false, true] {
+        let (world, _) = world().await;
+        let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+        let mut guest = connect_accepted(&world, &login("guest", "guest"), Some("orders/#")).await;
+        guest.subscribe(2, &[("news/#", QoS::AtLeastOnce)]).await;
+        drop(return_after(&world, guest, "orders/#").await);
+        settle().await;
+        let mut connect = Connect { version: Version::V5, ..login("guest", "guest") };
+        (connect.properties.session_expiry, connect.properties.receive_maximum) = (600, 1);
+        let mut guest = connect_accepted(&world, &connect, None).await;
+        retain(&mut owner, &["orders/1", "news/1", "news/2", "orders/2"]).await;
+        deny_nothing(&world).await;
+        if reconnects {
+            drop(guest);
+            settle().await;
+            guest = connect_accepted(&world, &connect, None).await;
+        }
+        for expected in ["news/1", "orders/1", "news/2", "orders/2"] {
+            assert_eq!(finish(&mut guest).await, expected);
+        }
+        assert_eq!(guest.now().await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn withheld_messages_and_a_suspended_share_resume_on_the_open_connection() {
+    for filters in [&["jobs/#"][..], &["jobs/#", "jobs/secret/#"], &["$share/workers/jobs/#"]] {
+        let (world, _) = world().await;
+        let mut owner = connect_accepted(&world, &login("owner", "owner"), None).await;
+        let mut guest = connect_accepted(&world, &login("guest", "guest"), None).await;
+        for filter in filters {
+            guest.subscribe(1, &[(filter, QoS::AtLeastOnce)]).await;
+        }
+        let mut guest = return_after(&world, guest, "jobs/secret/#").await;
+        retain(&mut owner, &["jobs/secret/1"]).await;
+        settings_followed().await;
+        assert_eq!(guest.now().await, None);
+        deny_nothing(&world).await;
+        retain(&mut owner, &["jobs/secret/2"]).await;
+        assert_eq!([finish(&mut guest).await, finish(&mut guest).await], ["jobs/secret/1", "jobs/secret/2"]);
+        assert_eq!(guest.now().await, None, "{filters:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_anonymous_client_gains_a_rule_and_can_still_move() {
+    let (world, _) = world().await;
+    let allow = |filters: &[&str]| {
+        let rule = json!({ "networks": ["10.0.0.0/8"], "subscribe": filters });
+        world.hub.put("mqtt-anonymous", json!({ "plant": rule }).to_string());
+    };
+    allow(&["a"]);
+    let (mut reader, moves) = connect_movable(&world, &Connect::new(Version::V311, "reader")).await;
+    reader.subscribe(1, &[("#", QoS::AtLeastOnce)]).await;
+    allow(&["a", "b"]);
+    settings_followed().await;
+    retain(&mut connect_accepted(&world, &login("owner", "owner"), None).await, &["c", "b"]).await;
+    assert_eq!(topic(&mut reader).await, "b");
+    assert_eq!(
+        ["10.9.9.9", "192.0.2.1"].map(|address| moves.allows(address.parse().unwrap())),
+        [true, false]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gain_does_not_end_a_connection_that_waits_for_its_lease() {
+    let (world, _) = world().await;
+    let mut guest = connect_accepted(&world, &login("guest", "guest"), None).await;
+    world.node.set_lease(LeaseState::Lost);
+    tokio::time::sleep(std::time::Duration::from_secs(20)).await;
+    guest.publish("b", b"x", 1).await;
+    assert_eq!(guest.now().await, None);
+    world.connections.set_all(Admitted::GAINED);
+    assert_eq!(guest.now().await, None);
+    world.node.set_lease(LeaseState::Held);
+    assert_eq!(guest.next().await, "puback 1");
+}
+
 /// Gives `guest` all its permissions back, and connects it again with a SUBSCRIBE right behind the CONNECT.
 async fn return_and_subscribe(world: &World, mut guest: Client, filter: &str) -> Client {
     settle().await;
@@ -377,8 +535,8 @@ async fn anonymous_clients_follow_their_setting() {
     assert_eq!(try_connect(&world, &anonymous("a")).await.1, "0x04");
 }
 
-/// Logs in from 10.1.2.3, and returns whether the connection may move to 10.1.9.9, 10.66.0.1 and 192.0.2.1.
-async fn allowed_moves(world: &World, connect: &Connect<'_>) -> [bool; 3] {
+/// Logs in from 10.1.2.3, over a transport that can move to another address.
+async fn connect_movable(world: &World, connect: &Connect<'_>) -> (Client, MoveRule) {
     let (near, far) = tokio::io::duplex(4096);
     let address = "10.1.2.3:4567".parse().unwrap();
     let peer = PeerInfo { address, certificate: None, chained: Arc::new(|_| false) };
@@ -388,6 +546,12 @@ async fn allowed_moves(world: &World, connect: &Connect<'_>) -> [bool; 3] {
     client.connect(connect).await;
     assert!(client.next().await.starts_with("connack 0x00"));
     settle().await;
+    (client, moves)
+}
+
+/// Whether a connection may move to 10.1.9.9, 10.66.0.1 and 192.0.2.1.
+async fn allowed_moves(world: &World, connect: &Connect<'_>) -> [bool; 3] {
+    let (_client, moves) = connect_movable(world, connect).await;
     ["10.1.9.9", "10.66.0.1", "192.0.2.1"].map(|address| moves.allows(address.parse().unwrap()))
 }
 

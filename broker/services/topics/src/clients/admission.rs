@@ -8,9 +8,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use fleetline_hub::devices::connections::Link;
+use fleetline_hub::settings::HubSettings;
+use fleetline_settings::definitions::mqtt_auth_service::MQTT_AUTH_SERVICE;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::admitted::Admitted;
+use super::auth_service::sends_address;
 use super::grant::GrantRow;
 
 /// What a client has presented, for the authentication service.
@@ -66,10 +70,12 @@ pub(super) struct Admission {
     pub(super) credentials: Credentials,
     /// The longest delay of its will.
     pub(super) will_delay_max: Duration,
+    /// The request of its login contained the address.
+    has_sent_address: bool,
     /// The last decision about it had a status 4xx.
     pub(super) was_refused: AtomicBool,
     consent: Mutex<Consent>,
-    link: OnceLock<Weak<Link>>,
+    connection: OnceLock<Weak<Admitted>>,
 }
 
 fleetline_types::debug_without_secrets!(Admission { will_delay_max });
@@ -83,19 +89,38 @@ impl PartialEq for Admission {
 impl Eq for Admission {}
 
 impl Admission {
-    pub(super) fn new(credentials: Credentials, consent: Consent, will_delay_max: Duration) -> Admission {
+    pub(super) fn new(
+        credentials: Credentials,
+        consent: Consent,
+        will_delay_max: Duration,
+        has_sent_address: bool,
+    ) -> Admission {
         Admission {
             credentials,
             will_delay_max,
+            has_sent_address,
             was_refused: AtomicBool::new(false),
             consent: Mutex::new(consent),
-            link: OnceLock::new(),
+            connection: OnceLock::new(),
         }
     }
 
     /// Names the connection that [`Admission::close`] ends.
-    pub(super) fn attach(&self, link: &Arc<Link>) {
-        self.link.get_or_init(|| Arc::downgrade(link));
+    pub(super) fn attach(&self, connection: &Arc<Admitted>) {
+        self.connection.get_or_init(|| Arc::downgrade(connection));
+    }
+
+    /// The attached connection, while it is open.
+    pub(super) fn connection(&self) -> Option<Arc<Admitted>> {
+        self.connection.get()?.upgrade()
+    }
+
+    /// The client's address, if the authentication service or its ACL may have relied on that address.
+    pub(super) fn bound_address(&self, settings: &HubSettings) -> Option<IpAddr> {
+        let is_bound = self.has_sent_address
+            || self.consent.lock().uses_address
+            || sends_address(settings.get(&MQTT_AUTH_SERVICE));
+        is_bound.then_some(self.credentials.address)
     }
 
     pub(super) fn consent(&self) -> Consent {
@@ -116,7 +141,7 @@ impl Admission {
     pub(super) fn revoke(&self) {
         let now = Instant::now();
         self.renew(Consent { trusted_until: now, expires: now, ..self.consent() });
-        if let Some(link) = self.link.get().and_then(Weak::upgrade) {
+        if let Some(link) = self.connection().and_then(|connection| connection.link()) {
             link.withdraw_will();
         }
         self.close();
@@ -124,8 +149,8 @@ impl Admission {
 
     /// Ends the connection.
     pub(super) fn close(&self) {
-        if let Some(link) = self.link.get().and_then(Weak::upgrade) {
-            link.set(Link::LAPSED);
+        if let Some(connection) = self.connection() {
+            connection.signal(Link::LAPSED);
         }
     }
 }

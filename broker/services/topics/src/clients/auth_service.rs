@@ -46,7 +46,6 @@ use self::request::{Transport, http_client, request};
 use self::response::{Decision, decision};
 use self::schedule::Schedule;
 use super::admission::{Admission, Consent, Credentials, FOR_EVER};
-use super::permissions::Rights;
 use crate::error::TopicsError;
 
 /// The most logins of a node that wait for the service.
@@ -223,7 +222,7 @@ impl AuthService {
             }
         };
         let will_delay_max = service.revocation_time() / 2;
-        Ok(Arc::new(Admission::new(credentials, consent, will_delay_max)))
+        Ok(Arc::new(Admission::new(credentials, consent, will_delay_max, sends_address(&service.setting))))
     }
 
     /// Sends a request, and updates the cache, the metrics and the health issue. `renewed` is an open connection.
@@ -389,19 +388,14 @@ impl AuthService {
         let outcome = if left.is_zero() { None } else { timeout(left, asking).await.ok() };
         match outcome {
             Some(Ok(consent)) => {
-                let settings = self.devices.settings();
-                let fingerprint = |consent: &Consent| {
-                    Rights::granted(&consent.grant, name, client_id, &settings)
-                        .map(|rights| rights.fingerprint)
-                };
-                let is_same = consent.grant == before.grant || fingerprint(&consent) == fingerprint(&before);
-                let is_same = is_same && consent.uses_address == before.uses_address;
+                let is_same = consent.grant == before.grant;
                 admission.renew(consent);
-                if is_same {
+                if is_same
+                    || admission.connection().is_none_or(|connection| connection.review(&*self.devices))
+                {
                     self.follow(&admission);
                 } else {
                     end("changed", "the authentication service has changed its permissions");
-                    admission.close();
                 }
             }
             Some(Err(LoginError::Denied(reason))) => {

@@ -19,10 +19,10 @@ use super::rows::Client;
 use crate::error::TopicsError;
 use crate::rpc::CallNumber;
 
-/// Tells a node the name of a changed client. The node answers after it has closed the client's outdated connections.
+/// Tells a node the name of a changed client. The node answers after it has reviewed the client's connections.
 pub(crate) const CLIENT_CHANGED: Method<String, ()> =
     CallNumber::ClientChanged.method(Codec::TEXT, Codec::EMPTY);
-/// How long a node may take to confirm that it has ended a client's connections.
+/// How long a node may take to confirm that it has reviewed a client's connections.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Allows for clocks that run at different rates.
 const LEASE_MARGIN: Duration = Duration::from_millis(500);
@@ -183,7 +183,7 @@ impl Clients {
         changed
     }
 
-    /// Has every node end the connections of a client that has changed.
+    /// Has every node review the connections of a client that has changed.
     async fn announce(&self, name: &str, waits: bool) -> Result<(), TopicsError> {
         let nodes = self.cluster.hub().metadata().nodes.into_iter().map(|member| member.node).collect();
         let responses =

@@ -3,12 +3,14 @@
 //! Invariants:
 //! 1. The deny rules of the hub's settings come before the ACL, and their allow rules after it.
 //! 2. An [`Acl`] doesn't depend on the order of rules that can't contradict each other. A service may read them from a hash map,
-//!    and a changed result would close the client's connection.
+//!    and a changed result can close the client's connection.
 
 use fleetline_acl::filter::Subject;
 use fleetline_acl::{Permissions, Rules};
 use fleetline_topics::matching::{covers, matches, overlap};
 use prost::Message;
+
+use super::inclusion::{OrderedRule, includes};
 
 /// What the authentication service has granted a client. The client's session stores it.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -104,6 +106,18 @@ impl RuleList {
         self.0.iter().filter(move |rule| rule.except & case == 0)
     }
 
+    fn ordered(&self, case: u32) -> Vec<OrderedRule<'_>> {
+        self.applying(case).map(|rule| (rule.filter.as_str(), rule.allows())).collect()
+    }
+
+    /// Whether it certainly permits everything that `other` permits, in each of these cases.
+    fn includes(&self, other: &RuleList, cases: u32) -> bool {
+        let has_conditions = self.0.iter().chain(&other.0).any(|rule| rule.except & cases != 0);
+        let each = (0..u32::BITS).map(|bit| 1 << bit).filter(|case: &u32| case & cases != 0);
+        each.take(if has_conditions { usize::MAX } else { 1 })
+            .all(|case| includes(&self.ordered(case), &other.ordered(case)))
+    }
+
     /// Whether the first rule that `decides` is an allow rule.
     fn allows(&self, case: u32, decides: impl Fn(&Rule) -> bool) -> bool {
         self.applying(case).find(|rule| decides(rule)).is_some_and(Rule::allows)
@@ -144,6 +158,12 @@ impl Acl {
             publish: list(deny_publish, &grant.publish, publish, true),
             subscribe: list(deny_subscribe, &grant.subscribe, subscribe, false),
         }
+    }
+
+    /// Whether it certainly permits everything that `other` permits.
+    pub(super) fn includes(&self, other: &Acl) -> bool {
+        self.publish.includes(&other.publish, ALL_CASES)
+            && self.subscribe.includes(&other.subscribe, NOT_RETAINED)
     }
 
     pub(super) fn may_publish(&self, topic: &str, qos: u8, retain: bool) -> bool {
@@ -263,6 +283,14 @@ mod tests {
         assert!(found.may_receive("$sparkplug/certificates/spBv1.0/open/NBIRTH/edge", 0));
         assert!(!found.may_receive_all("$sparkplug/#", 0) && !found.may_publish("$sparkplug/a", 0, false));
         assert!(!found.may_publish("ids/p/admin", 0, false) && found.may_publish("ids/p/admin/a", 0, false));
+    }
+
+    #[test]
+    fn a_new_condition_is_a_loss() {
+        let with = |except: u32| acl(&[RuleRow { except, ..rule("a/#", true) }], &Rules::default());
+        for except in [case(0, false), case(2, false), case(1, true), RETAINED] {
+            assert!(with(0).includes(&with(except)) && !with(except).includes(&with(0)), "{except:b}");
+        }
     }
 
     proptest! {

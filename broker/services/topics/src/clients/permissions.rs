@@ -21,8 +21,8 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::admission::Admission;
-use super::auth_service::sends_address;
 use super::grant::{Acl, GrantRow};
+use super::inclusion::{deny_first, includes};
 use super::rows::Client;
 
 /// Why a connection was accepted.
@@ -48,7 +48,7 @@ pub(super) enum Origin {
 pub struct Rights {
     permissions: Permissions,
     /// Takes the place of `permissions` for a client of the authentication service.
-    acl: Option<Box<Acl>>,
+    acl: Option<Arc<Acl>>,
     pub(super) origin: Origin,
     /// Set if the authentication service has accepted the client.
     pub(super) admission: Option<Arc<Admission>>,
@@ -133,7 +133,7 @@ impl Rights {
             deny_subscribe: service.deny_subscribe.clone(),
         };
         let acl =
-            with_groups(common, subject, settings).map(|rules| Box::new(Acl::new(grant, &rules, subject)));
+            with_groups(common, subject, settings).map(|rules| Arc::new(Acl::new(grant, &rules, subject)));
         Some(Rights { fingerprint: hash_of(&acl), acl, ..Rights::default() })
     }
 
@@ -163,11 +163,28 @@ impl Rights {
         self.admission.as_deref().is_some_and(Admission::is_overdue)
     }
 
-    /// The address of a client, if the authentication service or its ACL may have relied on that address.
-    pub fn bound_address(&self, settings: &HubSettings) -> Option<IpAddr> {
-        let admission = self.admission.as_ref()?;
-        let is_bound = admission.consent().uses_address || sends_address(settings.get(&MQTT_AUTH_SERVICE));
-        is_bound.then_some(admission.credentials.address)
+    /// Whether these permissions are for the same credentials as `other`, and certainly permit everything that it permits.
+    pub(super) fn includes(&self, other: &Rights) -> bool {
+        let (now, before) = (self.permissions.filters(), other.permissions.filters());
+        self.credentials == other.credentials
+            && match (&self.acl, &other.acl) {
+                (Some(now), Some(before)) => now.includes(before),
+                (None, None) => {
+                    includes(
+                        &deny_first(&now.publish, &now.deny_publish),
+                        &deny_first(&before.publish, &before.deny_publish),
+                    ) && includes(
+                        &deny_first(&now.subscribe, &now.deny_subscribe),
+                        &deny_first(&before.subscribe, &before.deny_subscribe),
+                    )
+                }
+                (Some(_), None) | (None, Some(_)) => false,
+            }
+    }
+
+    /// Takes the permissions of `now`, and keeps the facts about the login.
+    pub(super) fn replace_permissions(&mut self, now: Rights) {
+        (self.permissions, self.acl, self.fingerprint) = (now.permissions, now.acl, now.fingerprint);
     }
 
     /// The longest delay of a will, if the connection ends now. `None` if the client's revocation time has passed, so that it
@@ -218,12 +235,6 @@ impl Rights {
             Origin::Anonymous(address) => Some(address),
             Origin::Open | Origin::Client { .. } => None,
         }
-    }
-
-    /// Whether an anonymous client at this address gets exactly these permissions.
-    pub fn is_anonymous_at(&self, settings: &HubSettings, address: IpAddr, client_id: &str) -> bool {
-        Rights::anonymous(settings, address, client_id)
-            .is_some_and(|there| there.permissions == self.permissions)
     }
 
     /// Whether the client may have been changed without this node knowing. See [`super::Clients::renew`].

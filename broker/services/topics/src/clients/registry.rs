@@ -13,6 +13,7 @@ use fleetline_types::PartitionId;
 use tokio::time::Instant;
 
 use super::admission::Credentials;
+use super::admitted::Admitted;
 use super::auth_service::{AuthService, LoginError};
 use super::passwords;
 use super::passwords::Passwords;
@@ -76,16 +77,22 @@ impl Clients {
         self.auth_service.health_issues(self.cluster.node())
     }
 
-    /// Makes a connection end when its client or its permissions change.
-    pub async fn stay(&self, rights: &Rights, client: &str, link: &Arc<Link>) {
+    /// Makes a connection follow the changes of its login for as long as it keeps the result. Its link gets [`Admitted::GAINED`]
+    /// when it only gains permissions, and [`Link::LAPSED`] after any other change. `None` if its permissions never change.
+    pub async fn stay(&self, rights: &Rights, client: &str, link: &Arc<Link>) -> Option<Arc<Admitted>> {
+        if rights.origin == Origin::Open {
+            return None;
+        }
+        let admitted = Admitted::new(rights, client, link);
         if let Some(admission) = &rights.admission {
-            admission.attach(link);
+            admission.attach(&admitted);
             self.auth_service.follow(admission);
         }
-        self.revocations.add(rights, client, link).await;
+        self.revocations.add(&rights.origin, &admitted).await;
+        Some(admitted)
     }
 
-    /// Waits until permissions that are [stale](Rights::is_stale) are up to date. If the client has changed, its link has
+    /// Waits until permissions that are [stale](Rights::is_stale) are up to date. If the connection has to end, its link has
     /// [`Link::LAPSED`] afterwards.
     pub async fn renew(&self, rights: &mut Rights) {
         if let Origin::Client { lease, .. } = &mut rights.origin {
@@ -117,7 +124,7 @@ impl Clients {
         Ok(now.filter(|now| now.credentials == rights.credentials))
     }
 
-    /// Ends this node's connections of a client if it has changed since they logged in.
+    /// Applies the changes of a client to its connections at this node.
     ///
     /// # Errors
     /// When the client can't be read.

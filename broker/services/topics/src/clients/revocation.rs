@@ -1,4 +1,5 @@
-//! Ends the connections of this node whose credentials or permissions have changed.
+//! Reviews the connections of this node when their credentials or permissions may have changed. A connection that has only
+//! gained permissions gets them, and any other change ends it (`admitted`).
 //!
 //! ```text
 //! a client is changed ─► every node is called, and reviews that client's connections
@@ -7,14 +8,13 @@
 //! ```
 //!
 //! Invariant: a connection of a stored client accepts and delivers messages only while it has a lease. So when the call that
-//! changes a client returns, each node has either ended its connections or has stopped serving them. This needs clocks that
-//! run at about the same rate, but not clocks that agree.
+//! changes a client returns, each node has either reviewed its connections or has stopped serving them. This needs clocks
+//! that run at about the same rate, but not clocks that agree.
 //!
 //! Groups and anonymous clients depend on settings, whose versions each node follows. A node that has lost the settings lease
 //! may miss a change. It doesn't extend the lease of stored clients, and closes the connections of anonymous clients.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -32,8 +32,8 @@ use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use super::admission::Admission;
-use super::permissions::{Origin, Rights};
+use super::admitted::Admitted;
+use super::permissions::Origin;
 use super::rows::CLIENTS;
 use crate::document_store::DocumentStore;
 use crate::error::TopicsError;
@@ -81,41 +81,31 @@ impl Journal {
     }
 }
 
-/// A connection, and the fingerprint of its permissions.
-struct Admitted {
-    link: Weak<Link>,
-    client_id: Box<str>,
-    fingerprint: u64,
-    /// Set for a client of the authentication service.
-    admission: Option<Weak<Admission>>,
-}
+#[derive(Default)]
+struct ConnectionList(Vec<Weak<Admitted>>);
 
-impl Admitted {
-    /// Ends the connection unless it would get the same permissions now. Returns whether it goes on.
-    fn keep_if_same(&self, now: Option<Rights>) -> bool {
-        let Some(link) = self.link.upgrade() else { return false };
-        let is_same = now.is_some_and(|now| now.fingerprint == self.fingerprint);
-        if !is_same {
-            link.set(Link::LAPSED);
+impl ConnectionList {
+    /// Adds a connection. Ended connections are removed only when the list is full, because a whole fleet may share it.
+    fn push(&mut self, admitted: &Arc<Admitted>) {
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|admitted| admitted.strong_count() > 0);
+            self.0.reserve_exact(self.0.len().max(1));
         }
-        is_same
+        self.0.push(Arc::downgrade(admitted));
+    }
+
+    /// Removes the ended connections, and returns the others.
+    fn open(&mut self) -> Vec<Arc<Admitted>> {
+        self.0.retain(|admitted| admitted.strong_count() > 0);
+        self.0.iter().filter_map(Weak::upgrade).collect()
     }
 }
 
-/// Adds a connection. Ended connections are removed only when the list is full, because a whole fleet may share it.
-fn push<T>(list: &mut Vec<T>, item: T, admitted: impl Fn(&T) -> &Admitted) {
-    if list.len() == list.capacity() {
-        list.retain(|item| admitted(item).link.strong_count() > 0);
-        list.reserve_exact(list.len().max(1));
-    }
-    list.push(item);
-}
-
-/// The connections of this node, by their login or their anonymous address.
+/// The connections of this node, by their login.
 pub(super) struct Revocations {
     documents: DocumentStore,
-    by_name: Mutex<HashMap<String, Vec<Admitted>>>,
-    anonymous: Mutex<Vec<(Admitted, IpAddr)>>,
+    by_name: Mutex<HashMap<String, ConnectionList>>,
+    anonymous: Mutex<ConnectionList>,
     arrived: Notify,
     /// Counts the changes that this node has heard of, so that a login can tell whether it overlapped one.
     changes: AtomicU64,
@@ -146,30 +136,20 @@ impl Revocations {
         Origin::Client { name: name.to_owned(), changes, lease: Instant::now() + LEASE }
     }
 
-    /// Registers a connection, and ends it if its permissions have changed during its login.
-    pub(super) async fn add(&self, rights: &Rights, client_id: &str, link: &Arc<Link>) {
-        let admitted = Admitted {
-            link: Arc::downgrade(link),
-            client_id: client_id.into(),
-            fingerprint: rights.fingerprint,
-            admission: rights.admission.as_ref().map(Arc::downgrade),
-        };
-        match &rights.origin {
+    /// Registers a connection, and reviews it if its permissions may have changed during its login.
+    pub(super) async fn add(&self, origin: &Origin, admitted: &Arc<Admitted>) {
+        match origin {
             Origin::Open => return,
-            Origin::Anonymous(address) => {
-                let mut anonymous = self.anonymous.lock();
-                if admitted.keep_if_same(Rights::anonymous(
-                    &self.documents.devices.settings(),
-                    *address,
-                    client_id,
-                )) {
-                    push(&mut anonymous, (admitted, *address), |(admitted, _)| admitted);
-                }
+            Origin::Anonymous(_) => {
+                self.anonymous.lock().push(admitted);
+                admitted.review(&*self.documents.devices);
             }
             Origin::Client { name, changes, .. } => {
-                push(self.by_name.lock().entry(name.clone()).or_default(), admitted, |admitted| admitted);
-                if self.changes.load(Ordering::SeqCst) != *changes && self.review(name).await.is_err() {
-                    link.set(Link::LAPSED);
+                self.by_name.lock().entry(name.clone()).or_default().push(admitted);
+                if self.changes.load(Ordering::SeqCst) != *changes
+                    && self.review_connections(name, std::slice::from_ref(admitted)).await.is_err()
+                {
+                    admitted.signal(Link::LAPSED);
                 }
             }
         }
@@ -184,7 +164,7 @@ impl Revocations {
         *lease.borrow()
     }
 
-    /// Ends the connections of a client that has changed, and of those that the journal names.
+    /// Reviews the connections of a client that has changed, and of those that the journal names.
     pub(super) async fn on_changed(&self, name: &str) -> Result<(), TopicsError> {
         self.changes.fetch_add(1, Ordering::SeqCst);
         self.review(name).await?;
@@ -194,30 +174,30 @@ impl Revocations {
         self.follow_journal().await
     }
 
-    async fn review(&self, name: &str) -> Result<(), TopicsError> {
-        if !self.by_name.lock().contains_key(name) {
-            return Ok(());
-        }
-        let found = self.documents.get(CLIENTS, name).await?.value;
-        let settings = self.documents.devices.settings();
-        self.retain(name, |admitted| {
-            let grant = match &admitted.admission {
-                Some(admission) => Some(admission.upgrade()?.consent().grant),
-                None => None,
-            };
-            Rights::of_login(found.as_ref(), grant.as_deref(), name, &admitted.client_id, &settings)
-        });
-        Ok(())
-    }
-
-    /// Keeps the connections of a client that have the permissions that `now` gives them.
-    fn retain(&self, name: &str, now: impl Fn(&Admitted) -> Option<Rights>) {
+    /// The open connections of a client.
+    fn connections_of(&self, name: &str) -> Vec<Arc<Admitted>> {
         let mut by_name = self.by_name.lock();
-        let Some(connections) = by_name.get_mut(name) else { return };
-        connections.retain(|admitted| admitted.keep_if_same(now(admitted)));
-        if connections.is_empty() {
+        let open = by_name.get_mut(name).map(ConnectionList::open).unwrap_or_default();
+        if open.is_empty() {
             by_name.remove(name);
         }
+        open
+    }
+
+    /// Leaves out the connections that arrive meanwhile, because their login may have read a newer version of the client. The
+    /// caller has counted the change, so [`Revocations::add`] reviews those whose login began before it.
+    async fn review(&self, name: &str) -> Result<(), TopicsError> {
+        let connections = self.connections_of(name);
+        if connections.is_empty() { Ok(()) } else { self.review_connections(name, &connections).await }
+    }
+
+    async fn review_connections(&self, name: &str, connections: &[Arc<Admitted>]) -> Result<(), TopicsError> {
+        let versions: Vec<u64> = connections.iter().map(|admitted| admitted.version()).collect();
+        let found = self.documents.get(CLIENTS, name).await?;
+        for (admitted, version) in connections.iter().zip(versions) {
+            admitted.review_stored(&*self.documents.devices, &found, version);
+        }
+        Ok(())
     }
 
     /// Reviews every client that has connections here, even if some can't be read.
@@ -234,11 +214,10 @@ impl Revocations {
     }
 
     fn review_anonymous(&self) {
-        let mut anonymous = self.anonymous.lock();
-        let settings = self.documents.devices.settings();
-        anonymous.retain(|(admitted, address)| {
-            admitted.keep_if_same(Rights::anonymous(&settings, *address, &admitted.client_id))
-        });
+        let connections = self.anonymous.lock().open();
+        for admitted in connections {
+            admitted.review(&*self.documents.devices);
+        }
     }
 
     /// Adds the name of a changed client to the journal.
@@ -264,7 +243,7 @@ impl Revocations {
                 for name in names {
                     if self.review(name).await.is_err() {
                         // This client has changed in some way. The other clients must not wait for its partition.
-                        self.retain(name, |_| None);
+                        self.connections_of(name).iter().for_each(|admitted| admitted.signal(Link::LAPSED));
                     }
                 }
             }
@@ -283,15 +262,11 @@ impl Revocations {
 
     /// Sends the anonymous clients to another node.
     fn close_anonymous(&self) {
-        self.anonymous.lock().retain(|(admitted, _)| {
-            let Some(link) = admitted.link.upgrade() else { return false };
-            link.set(Link::SHUTDOWN);
-            true
-        });
+        self.anonymous.lock().open().iter().for_each(|admitted| admitted.signal(Link::SHUTDOWN));
     }
 
     fn is_empty(&self) -> bool {
-        self.by_name.lock().is_empty() && self.anonymous.lock().is_empty()
+        self.by_name.lock().is_empty() && self.anonymous.lock().0.is_empty()
     }
 
     /// Follows the journal and the settings for as long as this node has connections. Never returns.
@@ -354,6 +329,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::clients::Rights;
 
     /// The node still reaches the journal's partition.
     #[tokio::test(start_paused = true)]
@@ -362,9 +338,8 @@ mod tests {
         let node = hub.node(1);
         let revocations = Revocations::new(DocumentStore::new(node.clone(), 1));
         let stranger = Connections::new(1).register(DeviceKey::device("stranger"));
-        let link = Arc::downgrade(&stranger.link);
-        let admitted = Admitted { link, client_id: "stranger".into(), fingerprint: 0, admission: None };
-        revocations.anonymous.lock().push((admitted, IpAddr::from([10, 0, 0, 1])));
+        let admitted = Admitted::new(&Rights::default(), "stranger", &stranger.link);
+        revocations.anonymous.lock().push(&admitted);
 
         node.set_lease(LeaseState::Lost);
         revocations.follow_journal().await.unwrap();

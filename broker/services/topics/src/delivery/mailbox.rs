@@ -14,6 +14,7 @@
 //! behind from its first dropped message on, and loses only unstored messages.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
@@ -444,6 +445,41 @@ impl Mailbox {
         self.wake();
     }
 
+    /// Makes a subscriber that has passed the offsets `back` of a partition read them again. Its queued messages of that
+    /// partition are left to the log, and the unstored ones are deferred, so that they keep their order.
+    pub fn rewind(&self, partition: PartitionId, back: Range<Offset>) {
+        let mut waiting = self.waiting.lock();
+        let mut unstored = Vec::new();
+        let mut after = back.end;
+        for delivery in std::mem::take(&mut waiting.queue) {
+            waiting.taken(&delivery);
+            if delivery.partition != partition {
+                waiting.bytes += delivery.message.size();
+                waiting.queue.push_back(delivery);
+            } else if delivery.message.is_stored() {
+                after = Offset(delivery.message.offset.0 + 1);
+            } else {
+                unstored
+                    .push((after, Delivery { message: Arc::new(delivery.message.compact()), ..delivery }));
+            }
+        }
+        if !unstored.is_empty() {
+            let deferred = waiting.deferred.get_or_insert_default();
+            deferred.bytes += unstored.iter().map(|(_, delivery)| delivery.message.size()).sum::<usize>();
+            unstored.append(&mut deferred.messages);
+            deferred.messages = unstored;
+        }
+        waiting.modes.insert(partition, ReadMode::Behind(back.start));
+    }
+
+    /// The offset up to which a live subscriber has read a partition itself, if it was ever behind.
+    pub fn live_start(&self, partition: PartitionId) -> Option<Offset> {
+        match self.waiting.lock().modes.get(&partition)? {
+            ReadMode::Live(from) => Some(*from),
+            ReadMode::Behind(_) => None,
+        }
+    }
+
     /// Makes a live subscriber read a partition itself, because the tail has skipped the offsets from `at` on.
     pub(crate) fn fall_behind(&self, partition: PartitionId, at: Offset) {
         let mut waiting = self.waiting.lock();
@@ -503,6 +539,23 @@ mod tests {
         let message = Arc::new(Message::new(Offset(offset), TimestampMs(1), record));
         mailbox.push(Delivery { message, ..delivery(0, 0) }, Source::new(1 << 20), &POOL);
         batch
+    }
+
+    #[test]
+    fn rewinding_leaves_stored_messages_to_the_log_and_keeps_the_others_in_order() {
+        let mailbox = Mailbox::default();
+        let (partition, other) = (PartitionId::of_topics(0), PartitionId::of_topics(1));
+        let elsewhere = Delivery { partition: other, ..delivery(3, 1) };
+        for queued in [delivery(10, 1), delivery(Message::NOWHERE.0, 1), elsewhere, delivery(11, 1)] {
+            mailbox.push(queued, Source::OWN, &POOL);
+        }
+        mailbox.rewind(partition, Offset(4)..Offset(10));
+        let taken =
+            || std::iter::from_fn(|| mailbox.take()).map(|next| next.message.offset).collect::<Vec<_>>();
+        assert_eq!((taken(), mailbox.behind()), (vec![Offset(3)], Some((partition, Offset(4)))));
+        assert_eq!(mailbox.first_deferred(partition), Some(Offset(11)));
+        mailbox.read_from(partition, Offset(11));
+        assert_eq!((taken(), mailbox.waiting.lock().bytes), (vec![Message::NOWHERE], 0));
     }
 
     #[test]

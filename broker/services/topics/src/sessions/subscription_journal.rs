@@ -28,6 +28,7 @@ use prost::Message;
 
 use super::rows::{Extension, SessionRow, StoredSession, SubscriptionRow};
 use super::store::{ATTEMPTS, Session, Sessions};
+use crate::clients::permissions::Rights;
 use crate::error::{TopicsError, hub_error};
 
 /// The start of the names of segments. The client id, a NUL, the session's number and the segment's number follow.
@@ -98,6 +99,11 @@ impl Journal {
     /// The topics of unacknowledged retained messages, by packet id.
     pub fn retained_topics(&mut self) -> &mut BTreeMap<u32, String> {
         &mut self.extension.retained_topics
+    }
+
+    /// Makes the next save store what the authentication service grants now. That decides which messages wait for the session.
+    pub fn set_grant(&mut self, rights: &Rights) {
+        self.extension.grant = rights.grant().map(|grant| Box::new((*grant).clone()));
     }
 
     /// All segments that may exist.

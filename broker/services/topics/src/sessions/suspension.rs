@@ -1,8 +1,10 @@
 //! Suspends the subscriptions that a session's login may not use, and resumes them when the permission returns.
 //!
-//! A connection's permissions never change, so both happen when a connection opens its session. A session has one cursor for each
-//! partition, which moves on while a subscription is suspended. So a suspended subscription notes in `since` where its backlog
-//! starts. When it resumes, the cursors return to that offset, and the other subscriptions start where the cursors were.
+//! Both happen when a connection opens its session, and an open connection that gains permissions resumes subscriptions too.
+//!
+//! A session has one cursor for each partition, which moves on while a subscription is suspended. So a suspended subscription
+//! notes in `since` where its backlog starts. When it resumes, the cursors return to that offset, and the other subscriptions
+//! start where the cursors were.
 //!
 //! Invariant: no message is delivered twice because of this. While a subscription is suspended, every topic of its filter is
 //! forbidden, so no other subscription delivers its messages.
@@ -79,8 +81,7 @@ fn resume(row: &mut SessionRow, is_allowed: impl Fn(&str) -> bool) -> usize {
     count
 }
 
-/// Adapts the subscriptions of a session that was just opened to the permissions of its connection. If it returns `true`, the
-/// next save has to write all subscriptions.
+/// Adapts the subscriptions of a session to the permissions of its connection. Returns whether it has changed any.
 pub fn follow_permissions(client: &str, row: &mut SessionRow, rights: &Rights) -> bool {
     let is_allowed = |filter: &str| rights.may_use_filter(filter);
     let has_suspended = suspend(row, is_allowed);

@@ -12,7 +12,7 @@ use http::Response;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::clients::Clients;
+use crate::clients::{Admitted, Clients, Rights};
 use crate::document_store::DocumentStore;
 
 const REVOCATION: Duration = Duration::from_secs(60);
@@ -38,6 +38,13 @@ impl Transport for Script {
             None => std::future::pending().await,
         }
     }
+}
+
+/// An open connection.
+struct Open {
+    link: Arc<Link>,
+    admitted: Arc<Admitted>,
+    _registered: Registered,
 }
 
 struct World {
@@ -89,18 +96,22 @@ impl World {
     }
 
     /// The longest delay of a connection's will; `None` if it leaves none.
-    fn will_delay((admission, registered): &(Arc<Admission>, Registered)) -> Option<u32> {
+    fn will_delay((admission, registered): &(Arc<Admission>, Open)) -> Option<u32> {
         let mut rights = Rights::default();
         rights.admission = Some(admission.clone());
         rights.will_delay_max_secs().filter(|_| !registered.link.is_will_withdrawn())
     }
 
-    async fn connect(&self) -> (Arc<Admission>, Registered) {
-        let admission = self.service.admit(credentials("right")).await.unwrap();
+    async fn connect(&self) -> (Arc<Admission>, Open) {
+        let clients = self.clients();
+        let rights = clients.login_by_service(credentials("right")).await.unwrap().unwrap();
         let registered = self.connections.register(DeviceKey::device("client"));
-        admission.attach(&registered.link);
-        self.service.follow(&admission);
-        (admission, registered)
+        let admitted = clients.stay(&rights, "c&1", &registered.link).await.unwrap();
+        (rights.admission.unwrap(), Open { link: registered.link.clone(), admitted, _registered: registered })
+    }
+
+    fn bound_address(&self, rights: &Rights) -> Option<IpAddr> {
+        rights.admission.as_ref().unwrap().bound_address(&self.service.devices.settings())
     }
 }
 
@@ -131,6 +142,7 @@ async fn a_connection_ends_within_the_revocation_time() {
         [(Some(json!({ "result": "deny" })), false), (None, false), (Some(changed), true)]
     {
         let world = World::new();
+        world.respond(Some(json!({ "result": "allow", "acl": { "pub": ["b"] } })));
         let (admission, registered) = world.connect().await;
         sleep(10 * REVOCATION).await;
         assert!(!registered.link.has(Link::LAPSED));
@@ -144,6 +156,36 @@ async fn a_connection_ends_within_the_revocation_time() {
         assert_eq!(admission.consent().until() > Instant::now(), stays_valid);
         assert_eq!(admission.is_overdue(), is_outage);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_gets_a_new_rule_and_ends_when_it_loses_that_rule() {
+    let world = World::new();
+    let respond = |rules: &[&Value]| world.respond(Some(json!({ "result": "allow", "acl": rules })));
+    let first = json!({ "permission": "allow", "action": "all", "topic": "cars/1/#" });
+    let second =
+        json!({ "permission": "allow", "action": "all", "topic": "cars/2/#", "ipaddr": "192.0.2.1" });
+    let lock = json!({ "permission": "deny", "action": "all", "topic": "cars/2/lock" });
+    respond(&[&first]);
+    let (_admission, open) = world.connect().await;
+    let may_move =
+        || open.admitted.is_valid_at(&world.service.devices.settings(), IpAddr::from([10, 0, 0, 1]));
+    assert!(may_move());
+
+    respond(&[&first, &lock, &second]);
+    sleep(3 * REVOCATION).await;
+    assert_eq!(open.link.take(), Admitted::GAINED);
+    let mut rights = Rights::default();
+    open.admitted.copy_to(&mut rights);
+    assert_eq!(
+        ["cars/1/a", "cars/2/a", "cars/2/lock"].map(|topic| rights.may_publish(topic)),
+        [true, true, false]
+    );
+    assert!(!may_move());
+
+    respond(&[&first]);
+    sleep(REVOCATION / 2 + TICK).await;
+    assert_eq!(open.link.take(), Link::LAPSED);
 }
 
 #[tokio::test(start_paused = true)]
@@ -226,7 +268,7 @@ async fn the_cache_does_not_carry_a_condition_to_another_client() {
         world.respond(Some(json!({ "result": "allow", "acl": [rule] })));
         let rights = world.clients().login_by_service(credentials("right")).await.unwrap().unwrap();
         assert!(rights.may_publish("t"));
-        assert_eq!(rights.bound_address(&world.service.devices.settings()).is_some(), name == "ipaddr");
+        assert_eq!(world.bound_address(&rights).is_some(), name == "ipaddr");
         assert!(
             !world.clients().login_by_service(elsewhere.clone()).await.unwrap().unwrap().may_publish("t")
         );
@@ -327,7 +369,7 @@ async fn a_login_that_overlaps_a_change_of_the_setting_is_repeated() {
 async fn a_login_depends_on_its_certificate_and_on_an_address_that_is_sent() {
     let world = World::new();
     let clients = world.clients();
-    let bound_address = |rights: &Rights| rights.bound_address(&world.service.devices.settings());
+    let bound_address = |rights: &Rights| world.bound_address(rights);
     let plain = clients.login_by_service(credentials("right")).await.unwrap().unwrap();
     assert_eq!((plain.by_authority, bound_address(&plain)), (false, None));
 
@@ -338,6 +380,8 @@ async fn a_login_depends_on_its_certificate_and_on_an_address_that_is_sent() {
     let shown = Credentials { common_name: "ann".to_owned(), ..credentials("") };
     let rights = clients.login_by_service(shown.clone()).await.unwrap().unwrap();
     assert_eq!((rights.by_authority, bound_address(&rights)), (true, Some(shown.address)));
+    world.configure(json!({ "checkOnlyAtLogin": true }));
+    assert_eq!(bound_address(&rights), Some(shown.address));
 }
 
 #[tokio::test(start_paused = true)]
