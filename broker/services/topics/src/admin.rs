@@ -9,7 +9,7 @@ use fleetline_settings::hub_file::messaging::{MQTT_CLIENTS, MQTT_RULES};
 use fleetline_types::NodeId;
 use serde_json::Value;
 
-use crate::clients::change::Change;
+use crate::clients::change::{Change, Precondition};
 use crate::clients::last_refusal::newest_refusal;
 use crate::clients::registry::Changed;
 use crate::delivery::slow_subscribers::{SlowClient, slow_clients};
@@ -23,13 +23,19 @@ impl Topics {
         self: &Arc<Self>,
         name: &str,
         change: Option<Change>,
+        precondition: Precondition,
         waits: bool,
     ) -> Result<Changed, TopicsError> {
         let topics = self.clone();
         let name = name.to_owned();
         // The nodes must hear of the change even if the caller hangs up.
         let task = tokio::spawn(async move {
-            let changed = topics.ensure().await?.clients.change_and_announce(&name, change, waits).await?;
+            let changed = topics
+                .ensure()
+                .await?
+                .clients
+                .change_and_announce(&name, change, &precondition, waits)
+                .await?;
             if changed.existed != changed.now.is_some() {
                 ownership::release(&*topics.devices, MQTT_CLIENTS.name, &name).await;
             }
@@ -43,7 +49,15 @@ impl Topics {
     /// # Errors
     /// When its partition doesn't answer.
     pub async fn delete_client(self: &Arc<Self>, name: &str) -> Result<bool, TopicsError> {
-        let existed = self.change_client(name, None, true).await?.existed;
+        self.delete_client_if(name, Precondition::default()).await
+    }
+
+    pub(crate) async fn delete_client_if(
+        self: &Arc<Self>,
+        name: &str,
+        precondition: Precondition,
+    ) -> Result<bool, TopicsError> {
+        let existed = self.change_client(name, None, precondition, true).await?.existed;
         // Also when the client is gone already: this may repeat a deletion that failed halfway.
         self.ensure().await?.sessions.delete_all_of(name).await?;
         Ok(existed)

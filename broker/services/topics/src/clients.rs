@@ -18,7 +18,7 @@ pub(crate) mod rows;
 pub use self::admission::Credentials;
 pub use self::admitted::Admitted;
 pub use self::auth_service::LoginError;
-pub(crate) use self::change::Change;
+pub(crate) use self::change::{Change, Precondition};
 pub use self::grant::GrantRow;
 pub use self::permissions::Rights;
 pub(crate) use self::registry::Changed;

@@ -16,7 +16,7 @@ use fleetline_topics::rules::default_levels;
 use serde_json::{Value, json};
 
 use crate::clients::rows::CLIENTS;
-use crate::clients::{Change, Client};
+use crate::clients::{Change, Client, Precondition};
 use crate::error::TopicsError;
 use crate::service::Topics;
 use crate::topic_rules::placement::{self, RulesSetting, SETTING};
@@ -135,7 +135,11 @@ impl Resources for DeclaredClients {
 
     async fn write(&self, entry: Entry<'_>) -> ResourceResult<()> {
         let change = self.change(entry).await?;
-        self.0.change_client(entry.name, Some(change), true).await.map(drop).map_err(failed)
+        self.0
+            .change_client(entry.name, Some(change), Precondition::default(), true)
+            .await
+            .map(drop)
+            .map_err(failed)
     }
 
     async fn delete(&self, name: &str, _current: &Stored) -> ResourceResult<()> {

@@ -15,6 +15,9 @@ pub enum TopicsError {
     /// The session belongs to another login.
     #[error("the session of this client id belongs to another login")]
     OtherLogin,
+    /// The request has a precondition that doesn't hold. Nothing was changed.
+    #[error("{0}")]
+    PreconditionFailed(&'static str),
 }
 
 impl From<AskError> for TopicsError {

@@ -21,19 +21,20 @@ use fleetline_hub::http::reply::{self, JSON, empty};
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::stream::HubError;
+use fleetline_iothub::model::{IfMatch, parse_if_match};
 use fleetline_mqtt::{split_shared, validate_topic_filter};
 use fleetline_settings::hub_file::{self, messaging::MQTT_CLIENTS};
 use fleetline_topics::message::{LONG_TOPIC_BYTES_MAX, Outgoing};
 use fleetline_topics::rules::default_levels;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use http::{Response, StatusCode};
+use http::{Response, StatusCode, header};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use serde_json::{Value, json};
 
 use self::client_names::ClientNames;
 use crate::broker::Broker;
-use crate::clients::{Change, Changed, Client};
+use crate::clients::{Change, Changed, Client, Precondition};
 use crate::delivery::slow_subscribers::SlowClient;
 use crate::error::TopicsError;
 use crate::http_subscribe::listen;
@@ -155,6 +156,7 @@ fn failure(error: &TopicsError) -> RestError {
     let status = match error {
         TopicsError::Hub(_) => StatusCode::SERVICE_UNAVAILABLE,
         TopicsError::Refused(_) | TopicsError::OtherLogin => StatusCode::BAD_REQUEST,
+        TopicsError::PreconditionFailed(_) => StatusCode::PRECONDITION_FAILED,
     };
     RestError::new(status, error.to_string())
 }
@@ -181,6 +183,22 @@ fn client_name(request: &RestRequest) -> Result<&str, RestError> {
         return Err(RestError::invalid(format!("a name has {NAME_BYTES_MAX} bytes at the most")));
     }
     Ok(name)
+}
+
+fn precondition(request: &RestRequest) -> Result<Precondition, RestError> {
+    let parsed =
+        |name| request.headers.get(name).map(|value| parse_if_match(value.to_str().unwrap_or_default()));
+    let must_be_absent = match parsed(header::IF_NONE_MATCH) {
+        None => false,
+        Some(IfMatch::Any) => true,
+        Some(IfMatch::Tag(_)) => return Err(RestError::invalid("If-None-Match can only be *")),
+    };
+    Ok(Precondition { if_match: parsed(header::IF_MATCH), must_be_absent })
+}
+
+fn with_etag(mut response: Response<Body>, etag: &str) -> Response<Body> {
+    reply::put(&mut response, "etag", &format!("\"{etag}\""));
+    response
 }
 
 impl Topics {
@@ -210,12 +228,13 @@ impl Topics {
     async fn get_client(self: Arc<Self>, request: RestRequest) -> RestResult {
         let name = client_name(&request)?;
         let open = self.ensure().await.map_err(|error| failure(&error))?;
-        let found = open.clients.find_whole(name).await.map_err(|error| failure(&error))?;
-        let mut client = shown(name, &found.ok_or_else(|| no_client(name))?);
+        let found = open.clients.find_with_etag(name).await.map_err(|error| failure(&error))?;
+        let (stored, etag) = found.ok_or_else(|| no_client(name))?;
+        let mut client = shown(name, &stored);
         if let Some(refusal) = self.last_refusal(name).await {
             client["lastRefusal"] = refusal;
         }
-        Ok(json_response(StatusCode::OK, &client))
+        Ok(with_etag(json_response(StatusCode::OK, &client), &etag))
     }
 
     /// The client's connections are closed, unless they only gain permissions. With `wait=false`, the request doesn't wait
@@ -232,19 +251,26 @@ impl Topics {
         let change = parse(&body).map_err(RestError::invalid)?;
         let name = client_name(&request)?;
         let waits = request.query.flag("wait")?.unwrap_or(true);
-        self.ensure().await.map_err(|error| failure(&error))?;
-        let changed = self.change_client(name, Some(change), waits).await;
+        let precondition = precondition(&request)?;
+        let open = self.ensure().await.map_err(|error| failure(&error))?;
+        let changed = self.change_client(name, Some(change), precondition, waits).await;
         let Changed { existed, before, now } = changed.map_err(|error| failure(&error))?;
         let client = now.ok_or_else(|| no_client(name))?;
         request.audited_details().set(|| difference(name, before.as_ref(), &client));
         let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
-        Ok(json_response(status, &shown(name, &client)))
+        let response = json_response(status, &shown(name, &client));
+        // The change has succeeded. Its response has no ETag if another change has followed already, or the read fails.
+        Ok(match open.clients.find_with_etag(name).await {
+            Ok(Some((stored, etag))) if stored == client => with_etag(response, &etag),
+            _ => response,
+        })
     }
 
     async fn remove_client(self: Arc<Self>, request: RestRequest) -> RestResult {
         let name = client_name(&request)?;
+        let precondition = precondition(&request)?;
         self.ensure().await.map_err(|error| failure(&error))?;
-        let existed = self.delete_client(name).await.map_err(|error| failure(&error))?;
+        let existed = self.delete_client_if(name, precondition).await.map_err(|error| failure(&error))?;
         if existed { Ok(empty(StatusCode::NO_CONTENT)) } else { Err(no_client(name)) }
     }
 
@@ -437,6 +463,38 @@ mod tests {
             assert_eq!((pieces, account.used()), (piece_count, 0));
             assert_eq!(serde_json::from_slice::<Vec<String>>(&text).unwrap(), names);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_with_an_outdated_etag_changes_nothing() {
+        let hub = MemoryHub::new(MemoryOptions { partitions: 1, topics: 1, ..MemoryOptions::default() });
+        hub.put(PARTITIONS_SETTING, "1".to_owned());
+        let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
+        let clients = &topics.opened().unwrap().clients;
+        let etag = async || clients.find_with_etag("pump").await.unwrap().map(|(_, etag)| etag);
+        // Without a filter, the client is deleted.
+        let status = async |name: &str, value: &str, filter: Option<&str>| {
+            let request = http::Request::put("/").header(name, value).body(Bytes::new()).unwrap();
+            let request = RestRequest::buffered(hub.node(1), PeerInfo::IN_PROCESS, request);
+            let body = json!({ "byToken": true, "publish": [filter], "subscribe": [] }).to_string();
+            let change = filter.map(|_| Change::put(body.as_bytes()).unwrap());
+            let changed = topics.change_client("pump", change, precondition(&request).unwrap(), true).await;
+            changed.map_or_else(|error| failure(&error).status.as_u16(), |_| 200)
+        };
+        assert_eq!(status("if-match", "*", Some("a")).await, 412);
+        assert_eq!(status("if-none-match", "*", Some("a")).await, 200);
+        assert_eq!(status("if-none-match", "*", Some("b")).await, 412);
+        let first = etag().await.unwrap();
+        assert_eq!(status("if-match", &format!("\"{first}\""), Some("b")).await, 200);
+        let second = etag().await.unwrap();
+        for filter in [Some("c"), None] {
+            assert_eq!(status("if-match", &first, filter).await, 412);
+        }
+        assert_eq!(etag().await.as_ref(), Some(&second));
+        assert_eq!(status("if-match", &second, None).await, 200);
+        assert_eq!(status("if-match", &second, Some("b")).await, 412);
+        assert_eq!(status("if-none-match", "*", Some("b")).await, 200);
+        assert_eq!(status("if-match", &second, Some("c")).await, 412);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use fleetline_acl::filter;
 use fleetline_acl::hash::PasswordHash;
 use fleetline_hub::stream::HubError;
+use fleetline_iothub::model::{IfMatch, format_etag};
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::Method;
 use serde::Deserialize;
@@ -15,7 +16,7 @@ use tokio::time::sleep;
 
 use super::registry::{Changed, Clients};
 use super::revocation::LEASE;
-use super::rows::Client;
+use super::rows::{CLIENTS, Client};
 use crate::error::TopicsError;
 use crate::rpc::CallNumber;
 
@@ -48,6 +49,30 @@ pub(crate) struct Change {
     creates: bool,
     #[serde(skip)]
     removes_password: bool,
+}
+
+/// The state that a client must have for a request to change it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Precondition {
+    /// The header `If-Match`.
+    pub(crate) if_match: Option<IfMatch>,
+    /// The header `If-None-Match: *`.
+    pub(crate) must_be_absent: bool,
+}
+
+impl Precondition {
+    /// `tagged` is the client that has the ETag of `If-Match`, if there is one.
+    fn check(&self, stored: Option<&Client>, tagged: Option<&Client>) -> Result<(), TopicsError> {
+        let reason = match (&self.if_match, stored) {
+            (_, Some(_)) if self.must_be_absent => "an MQTT client of this name exists already",
+            (Some(_), None) => "the MQTT client doesn't exist",
+            (Some(IfMatch::Tag(_)), Some(_)) if stored != tagged => {
+                "the MQTT client has changed since it was read"
+            }
+            _ => return Ok(()),
+        };
+        Err(TopicsError::PreconditionFailed(reason))
+    }
 }
 
 /// A thumbprint as it is compared. People also write it in lower case, and with colons.
@@ -160,6 +185,7 @@ impl Clients {
         &self,
         name: &str,
         change: Option<Change>,
+        precondition: &Precondition,
         waits: bool,
     ) -> Result<Changed, TopicsError> {
         let hashed = match change.as_ref().and_then(|change| change.password.as_deref()) {
@@ -168,16 +194,27 @@ impl Clients {
         };
         let hash = change.as_ref().map(|change| change.new_hash(|_| hashed));
         let hash = hash.transpose().map_err(TopicsError::Refused)?.flatten();
-        let apply = |before: Option<&Client>| match &change {
-            Some(change) => change.apply(before, hash.as_ref()).map_err(TopicsError::Refused),
-            None => Ok(None),
+        let tagged = match &precondition.if_match {
+            Some(IfMatch::Tag(etag)) => {
+                let found = self.documents.get(CLIENTS, name).await?;
+                found.value.filter(|_| format_etag(found.version) == *etag)
+            }
+            Some(IfMatch::Any) | None => None,
+        };
+        let apply = |before: Option<&Client>| {
+            precondition.check(before, tagged.as_ref())?;
+            match &change {
+                Some(change) => change.apply(before, hash.as_ref()).map_err(TopicsError::Refused),
+                None => Ok(None),
+            }
         };
         let changed = self.update(name, apply).await;
         match &changed {
             // A new client takes its name from the clients of the authentication service.
             Ok(Changed { existed: false, now: Some(_), .. }) if !self.auth_service.is_enabled() => {}
             Err(TopicsError::Refused(_)) => {}
-            // This includes a deletion that finds nothing: it may repeat one that wasn't announced.
+            // This includes a deletion that finds nothing, and a failed precondition. Either may repeat a change that wasn't
+            // announced.
             _ => self.announce(name, waits).await?,
         }
         changed

@@ -8,6 +8,7 @@ use fleetline_devices::CertificateProof;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::connections::Link;
 use fleetline_hub::stream::HubError;
+use fleetline_iothub::model::format_etag;
 use fleetline_runtime::health::Finding;
 use fleetline_types::PartitionId;
 use tokio::time::Instant;
@@ -142,6 +143,12 @@ impl Clients {
 
     pub(crate) async fn find_whole(&self, name: &str) -> Result<Option<Client>, TopicsError> {
         Ok(self.documents.get(CLIENTS, name).await?.value)
+    }
+
+    /// Reads a client with its ETag. That is made of the document's version, so it says nothing about the password.
+    pub(crate) async fn find_with_etag(&self, name: &str) -> Result<Option<(Client, String)>, TopicsError> {
+        let found = self.documents.get(CLIENTS, name).await?;
+        Ok(found.value.map(|client| (client, format_etag(found.version))))
     }
 
     /// The names of all clients, in order.
