@@ -83,7 +83,7 @@ async fn load(
 ) -> Result<(), FunctionsError> {
     let mut settings = local_settings(folder).await?;
     settings.extend(options.settings.clone());
-    super::former_rules::refuse_removed(&settings)?;
+    crate::former_rules::refuse_removed(&settings)?;
     let candidate = Candidate {
         app: name,
         folder: folder.to_owned(),
