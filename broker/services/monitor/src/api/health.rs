@@ -65,7 +65,7 @@ pub(super) async fn of_fleet(cluster: &dyn Cluster, request: RestRequest) -> Res
     let selection = Selection {
         states: States::Active,
         is_by_severity: true,
-        ..selection_for(&request, Action::ReadEvents)?
+        ..selection_for(&request, Action::ViewDevices)?
     };
     let (listing, troubles) =
         tokio::join!(collect(cluster, &selection), trouble::list(cluster, Order::Newest, since_ms, LIST_MAX));

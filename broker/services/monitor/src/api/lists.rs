@@ -1,7 +1,7 @@
 //! What the lists have in common: their parameters, and merging the pages of all monitors.
 
-use fleetline_access::Action;
 use fleetline_access::policy::Policy;
+use fleetline_access::{Action, Resource};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_types::PartitionId;
@@ -30,6 +30,10 @@ pub(super) fn selection_for(request: &RestRequest, action: Action) -> Result<Sel
     let limit = request.query.number::<usize>("limit")?.unwrap_or(DEFAULT_LIMIT);
     if !(1..=LIMIT_MAX).contains(&limit) {
         return Err(RestError::invalid(format!("limit: {limit} is out of range: use 1 to {LIMIT_MAX}")));
+    }
+    // A caller without the action has no devices, and an empty list would select all.
+    if !request.principal.may(action, Resource::AnyDevice) {
+        return Err(RestError::unauthorized());
     }
     let devices = request.principal.devices(action);
     // Other nodes expect the devices as a policy.

@@ -173,6 +173,12 @@ async fn policies_see_and_change_only_what_they_cover() {
     let foreign = json!({ "deviceId": "south", "name": "x" });
     assert_eq!(world.request("north", "POST", "/hub/alarms", &foreign).await.0, 401);
     assert_eq!(world.history().len(), 3);
+
+    // The limit also holds for a policy that can't read messages.
+    world.hub.set(|settings| settings.policies.get_mut("registryRead").unwrap().devices = vec!["n*".into()]);
+    let (_, trouble) = world.request("registryRead", "GET", "/hub/trouble", &none).await;
+    assert_eq!([devices_in(&trouble["alarms"]), devices_in(&trouble["refusals"])], [["north"], ["north"]]);
+    assert_eq!(trouble["activeAlarms"], 1);
 }
 
 #[tokio::test(start_paused = true)]
