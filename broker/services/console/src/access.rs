@@ -15,7 +15,7 @@ use crate::limits::HUB_TOKEN_TTL;
 
 /// The features that the page offers, with the permission that each needs.
 const FEATURES: &[(&str, Action, Resource<'static>)] = &[
-    ("status", Action::ReadStatus, Resource::AnyDevice),
+    ("status", Action::ReadStatus, Resource::Hub),
     ("devices", Action::ViewDevices, Resource::AnyDevice),
     ("twins", Action::ReadTwins, Resource::AnyDevice),
     ("change", Action::WriteTwins, Resource::AnyDevice),
@@ -109,6 +109,11 @@ pub(crate) fn describe(session: &ConsoleSession) -> Value {
     })
 }
 
+/// The node's time, and the same `permissions` as in [`describe`]. The page starts again when they change.
+pub(crate) fn heartbeat(session: &ConsoleSession, now_ms: u64) -> Value {
+    json!({ "now": now_ms, "permissions": permissions::of_principal(&session.principal) })
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -194,7 +199,7 @@ mod tests {
         assert_eq!(unchanged("registryReadWrite"), [true, true, false, false, false, false]);
         assert_eq!(unchanged("device"), [false; 6]);
         let some_devices = session("service", &|policy| policy.devices = vec!["plant-*".into()]);
-        assert_eq!(may(some_devices), [true, true, true, true, true, false]);
+        assert_eq!(may(some_devices), [false, true, true, true, true, false]);
         let reader = session("service", &|policy| policy.actions = vec!["twins/read".into()]);
         assert_eq!(may(reader), [false, true, true, false, false, false]);
     }

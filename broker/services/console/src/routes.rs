@@ -60,6 +60,11 @@ const ROUTES: &[Endpoint] = &[
         .about("hub-token"),
         |r| json(async move { api::hub_token(r.console, r.session, r.call) }),
     ),
+    Endpoint(
+        Route::new("GET /console/api/heartbeat", Action::SignIn, "Check that a session is unchanged")
+            .scope(Scope::AnyDevice),
+        |r| json(async move { Ok(access::heartbeat(r.session, r.console.devices.now_ms())) }),
+    ),
     status("GET /console/api/status", "Get the cluster's status", |r| {
         json(async move { Ok(api::status::get(r.console).await) })
     }),
@@ -145,8 +150,9 @@ const ROUTES: &[Endpoint] = &[
 /// The page's files, which [`asset`] serves at every path outside the API.
 const PAGE: Route = Route::public("GET /console/*", "Load the page");
 
+/// Counts, health issues and the logs of functions are about all devices, so a policy for some devices gets none of them.
 const fn status(pattern: &'static str, summary: &'static str, handler: Handler) -> Endpoint {
-    Endpoint(Route::new(pattern, Action::ReadStatus, summary).scope(Scope::AnyDevice), handler)
+    Endpoint(Route::new(pattern, Action::ReadStatus, summary), handler)
 }
 
 const fn events(pattern: &'static str, summary: &'static str, handler: Handler) -> Endpoint {

@@ -32,6 +32,20 @@ fn parse_cursor(text: &str) -> Option<Bytes> {
     URL_SAFE_NO_PAD.decode(text.strip_prefix(CURSOR_PREFIX)?).ok().map(Bytes::from)
 }
 
+/// The lowest row key from `key` on that can belong to a device with one of these IDs or prefixes. No patterns mean all devices.
+///
+/// Anyone can decode a cursor, so a cursor must never be the key of a device that the caller may not see.
+fn first_covered(patterns: &[String], key: Bytes) -> Option<Bytes> {
+    if patterns.is_empty() {
+        return Some(key);
+    }
+    let starts = patterns.iter().filter_map(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) if key.starts_with(prefix.as_bytes()) => Some(&key[..]),
+        prefix => Some(prefix.unwrap_or(pattern).as_bytes()).filter(|start| **start >= key[..]),
+    });
+    starts.min().map(Bytes::copy_from_slice)
+}
+
 /// `GET devices?q=&from=&limit=`: the devices whose id contains `q`, ignoring case, sorted by id.
 ///
 /// `next` is the value of `from` for the next page. A page may be empty and still have a `next`.
@@ -40,8 +54,9 @@ pub(crate) async fn list(console: &Console, call: &RestRequest) -> Result<Value,
     let search = search_text(call)?.to_lowercase();
     let invalid = || RestError::invalid("from must be the `next` value of an earlier answer");
     let from = call.query.form("from").filter(|text| !text.is_empty());
-    let mut next =
-        Some(from.map(|text| parse_cursor(text).ok_or_else(invalid)).transpose()?.unwrap_or_default());
+    let from = from.map(|text| parse_cursor(text).ok_or_else(invalid)).transpose()?.unwrap_or_default();
+    let patterns = call.principal.devices(Action::ViewDevices);
+    let mut next = first_covered(&patterns, from);
     let is_wanted = |view: &DeviceView| {
         let id = &view.device.key.device;
         !view.device.key.is_module()
@@ -56,7 +71,7 @@ pub(crate) async fn list(console: &Console, call: &RestRequest) -> Result<Value,
         let Some(from) = next.clone().filter(|_| devices.len() < limit) else { break };
         let merged = merge_partitions(console, from, rows as u32, &is_wanted).await?;
         devices.extend(merged.devices);
-        next = merged.next;
+        next = merged.next.and_then(|key| first_covered(&patterns, key));
     }
     if let Some((first_left_out, _)) = devices.get(limit) {
         next = Some(Bytes::copy_from_slice(first_left_out));

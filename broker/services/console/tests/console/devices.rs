@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fleetline_console::limits::LIST_SCAN_MAX;
 use fleetline_devices::DeviceKey;
 use http::Method;
@@ -84,6 +86,43 @@ async fn limited_policies() {
     assert_eq!(world.ask("service", Method::PATCH, "devices/plane-1/twin", change).await.0, 200);
     assert_eq!(world.ask("service", Method::PATCH, "devices/boat-1/twin", change).await.0, 403);
     assert_eq!(world.ask("service", Method::POST, "negotiate", "").await.0, 403);
+}
+
+/// The status has the hub's device counts, and health issues and logs can name any device.
+#[tokio::test]
+async fn a_policy_for_some_devices_gets_nothing_about_the_hub() {
+    let world = World::new();
+    world.hub.set(|settings| settings.policies.get_mut("service").unwrap().devices = vec!["plane-*".into()]);
+    for path in ["status", "nodes", "functions", "groups", "positions", "newest-records"] {
+        assert_eq!(world.ask("service", Method::GET, path, "").await.0, 403, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_cursor_names_no_other_device() {
+    let world = World::new();
+    let own = ["ferry", "plane-1", "plane-2", "van"];
+    own.iter().for_each(|id| world.add_device(id));
+    for number in 0..60 {
+        for kind in ["boat", "ferry", "truck", "yacht"] {
+            world.put(DeviceKey::device(format!("{kind}-secret-{number}")), false);
+        }
+    }
+    world.put(DeviceKey::module("van", "camera"), false);
+    let patterns = ["van", "plane-*", "ferry", "unused-*"].map(str::to_owned);
+    world.hub.set(|settings| settings.policies.get_mut("service").unwrap().devices = patterns.to_vec());
+    for limit in 1..=5 {
+        let (mut found, mut from) = (Vec::new(), Some(String::new()));
+        while let Some(cursor) = from {
+            let key = URL_SAFE_NO_PAD.decode(cursor.trim_start_matches("key.")).unwrap();
+            let key = String::from_utf8(key).unwrap();
+            assert!(!key.contains("secret"), "{key}");
+            let page = world.get(&format!("devices?limit={limit}&from={cursor}")).await;
+            found.extend(ids(&page));
+            from = page["next"].as_str().map(str::to_owned);
+        }
+        assert_eq!(found, own, "{limit}");
+    }
 }
 
 /// Identity, twin and modules, and no key in any of it.

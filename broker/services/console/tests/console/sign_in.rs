@@ -107,6 +107,17 @@ async fn rights_decide() {
     assert!(device["twin"].is_null() && device["identity"]["id"] == "plane", "{device}");
 }
 
+#[tokio::test]
+async fn the_heartbeat_shows_a_narrowed_policy() {
+    let world = World::new();
+    let permissions = async |path: &str| world.get(path).await["permissions"].clone();
+    let before = permissions("session").await;
+    assert_eq!(permissions("heartbeat").await, before);
+    world.hub.set(|settings| settings.policies.get_mut("service").unwrap().devices = vec!["plane-*".into()]);
+    assert_ne!(permissions("heartbeat").await, before);
+    assert_eq!(permissions("heartbeat").await, permissions("session").await);
+}
+
 /// Unknown paths, unsupported methods and invalid parameters.
 #[tokio::test]
 async fn odd_requests() {
