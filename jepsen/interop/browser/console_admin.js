@@ -149,6 +149,16 @@ async function manageMqtt(page) {
   const stored = await expect('GET', `/hub/mqtt/clients/${CLIENT}`);
   assert.deepStrictEqual([stored.subscribe, stored.denySubscribe], [['site/#'], ['site/secret']]);
 
+  // Another administrator adds a deny rule while the form is open.
+  await press(page, 'Edit');
+  await expect('PATCH', `/hub/mqtt/clients/${CLIENT}`, { body: { denyPublish: ['site/lock'] } });
+  await press(page, 'Save');
+  await page.getByText('The client has changed since you opened it').waitFor();
+  assert.match(page.problems.shift(), /^412 PATCH /);
+  await finish(page, 'Cancel');
+  await page.getByText('site/lock', { exact: true }).waitFor();
+  assert.deepStrictEqual((await expect('GET', `/hub/mqtt/clients/${CLIENT}`)).denyPublish, ['site/lock']);
+
   assert.strictEqual(typeof (await connect('wrong')), 'number');
   const client = await connect(password);
   await within('subscribe', new Promise((resolve) => client.subscribe('site/+/state', { qos: 1 }, resolve)));
@@ -417,6 +427,40 @@ test(
       await done(page);
     }),
   'tiers/console-access',
+);
+
+test(
+  'browser.console.next_user',
+  () =>
+    withBrowser(async (browser) => {
+      const own = await newDevice('own');
+      const other = await newDevice('other');
+      const policy = { rights: ['serviceConnect'], devices: [own.deviceId] };
+      await fleetline('hub', 'settings', 'set', 'policies', `limited=${JSON.stringify(policy)}`);
+      const { primaryKey } = (await expect('GET', '/hub/settings/policies')).limited;
+      const page = await opened(browser, (await runner('console')).split('\n')[0]);
+      await page.locator('.pill.live').waitFor();
+      await until('the owner sees a record of the other device', async () => {
+        await send(other.deviceId, other.authentication.symmetricKey.primaryKey, { secret: 1 });
+        return (await page.locator('.record', { hasText: other.deviceId }).count()) > 0;
+      });
+      await go(page, 'about');
+      await press(page, 'Sign out');
+      await page.locator('#connection-string').fill(`SharedAccessKeyName=limited;SharedAccessKey=${primaryKey}`);
+      await press(page, 'Sign in');
+      await page.getByRole('link', { name: 'Overview' }).click();
+      await page.getByText('No device is in trouble').waitFor();
+      assert.doesNotMatch(await page.locator('body').textContent(), new RegExp(`${other.deviceId}|registered|Health`));
+      await go(page, 'devices');
+      await row(page, own.deviceId).waitFor();
+
+      // The open page follows a change of the policy.
+      await fleetline('hub', 'settings', 'set', 'policies', `limited.devices=${other.deviceId}`);
+      await row(page, other.deviceId).waitFor();
+      assert.strictEqual(await row(page, own.deviceId).count(), 0);
+      await done(page);
+    }),
+  'tiers/console-next-user',
 );
 
 test(

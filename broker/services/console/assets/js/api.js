@@ -2,6 +2,7 @@
 
 import { parseResponse } from "./exact-json.js";
 import * as session from "./session.js";
+import * as store from "./store.js";
 
 /** A refusal, with its status. 0: the node could not be reached. */
 export class ApiError extends Error {
@@ -11,13 +12,13 @@ export class ApiError extends Error {
   }
 }
 
-let onSignedOut = () => {};
-
-/** Called when a query says that the token counts no more. */
-export const whenSignedOut = (callback) => { onSignedOut = callback; };
+export const TOKEN_REFUSED = "The token is invalid or has expired. Please sign in again.";
 
 async function call(method, path, body, signal) {
   if (!(await session.renewIfExpired())) throw new ApiError(0, "The session can't be renewed right now.");
+  if (store.session && !session.current()) session.end(TOKEN_REFUSED);
+  // A page that is being replaced sends nothing more.
+  if (session.isOver) return new Promise(() => {});
   let response;
   try {
     response = await fetch("api/" + path, {
@@ -35,8 +36,8 @@ async function call(method, path, body, signal) {
   const answer = parseResponse(await response.text().catch(() => ""));
   if (response.ok) return answer;
   if (response.status === 401) {
-    session.end();
-    onSignedOut("The token is invalid or has expired. Please sign in again.");
+    if (store.session) session.end(TOKEN_REFUSED);
+    else session.forget();
   }
   throw new ApiError(response.status, answer?.error?.text ?? `The request failed with status ${response.status}.`);
 }

@@ -104,8 +104,6 @@ function forbidden(element) {
   append(element, [empty("key", "No permission", "Your permissions don't include this page. The page About lists them.")]);
 }
 
-let stopAll = null;
-
 /** On a phone, the menu is a bar with a few pages, and it opens to show all pages. */
 function setMenuOpen(isOpen) {
   $("nav").classList.toggle("open", isOpen);
@@ -135,13 +133,11 @@ function nav() {
     count.hidden = total === 0;
     setText(count, total > 99 ? "99+" : total);
   };
-  return [
-    store.on("alarm-count", showCount),
-    store.on("status", (status) => {
-      setText(cluster, status.host || status.cluster);
-      setText(version, `node ${status.node} of ${status.nodes.length} · ${status.version}`);
-    }),
-  ];
+  store.on("alarm-count", showCount);
+  store.on("status", (status) => {
+    setText(cluster, status.host || status.cluster);
+    setText(version, `node ${status.node} of ${status.nodes.length} · ${status.version}`);
+  });
 }
 
 const LINKS = {
@@ -151,6 +147,7 @@ const LINKS = {
   lost: ["bad", "Offline", "The connection is lost"],
 };
 
+/** Fills the top bar, and returns its heading. */
 function top() {
   const title = h("h1");
   const dot = h("span", { class: "dot" }), name = h("span", { class: "name" });
@@ -183,14 +180,17 @@ function top() {
   };
   showTheme();
   showLink();
-  return { title, off: [theme.onChange(showTheme), store.on("link", showLink), store.on("status", showLink)] };
+  theme.onChange(showTheme);
+  store.on("link", showLink);
+  store.on("status", showLink);
+  return title;
 }
 
 /** The banner comes only after a moment: a link that is back at once needs no words. */
 function banner() {
   let timer = 0;
   const element = $("banner");
-  return store.on("link", (link) => {
+  store.on("link", (link) => {
     clearTimeout(timer);
     if (link !== "lost") {
       element.hidden = true;
@@ -206,7 +206,7 @@ function banner() {
 /** Alarms are said to who can't see them, one at a time. */
 function speaker() {
   let last = 0;
-  return store.on("alarm", (alarm) => {
+  store.on("alarm", (alarm) => {
     const now = Date.now();
     if (now - last < 4000) return;
     last = now;
@@ -218,35 +218,27 @@ async function open() {
   store.setSession(await api.get("session"));
   $("signin").hidden = true;
   $("app").hidden = false;
-  const bar = top();
-  const off = [...nav(), ...bar.off, banner(), speaker()];
-  const stopLive = live.start();
+  const title = top();
+  nav();
+  banner();
+  speaker();
+  live.start();
   keyboard.start();
   // Every sign-in leads to the overview, which an auditor, for example, may not see.
   if (!isAllowed(ROUTES[0]) && (router.path()?.[0] ?? "overview") === "overview") history.replaceState(null, "", home());
   router.start($("main"), ROUTES.map((route) => (isAllowed(route) ? route : { ...route, view: forbidden })), (route) => {
     closeDialogs();
     setMenuOpen(false);
-    setText(bar.title, route.title);
+    setText(title, route.title);
     for (const item of $("nav").querySelectorAll(".nav-item")) {
       if (item.dataset.name === route.name) item.setAttribute("aria-current", "page");
       else item.removeAttribute("aria-current");
     }
     $("nav").querySelector("[aria-current]")?.scrollIntoView({ block: "nearest", inline: "nearest" });
   });
-  stopAll = () => {
-    stopLive();
-    closeDialogs();
-    keyboard.stop();
-    router.stop();
-    off.forEach((stop) => stop());
-    $("app").hidden = true;
-    stopAll = null;
-  };
 }
 
 function askToSignIn(message) {
-  stopAll?.();
   $("signin").hidden = false;
   signIn($("signin"), message, async () => {
     await open();
@@ -256,24 +248,17 @@ function askToSignIn(message) {
 
 async function begin() {
   session.start();
-  api.whenSignedOut((message) => { if (stopAll) askToSignIn(message); });
+  const notice = session.takeNotice();
   const failed = await issuer.comeBack();
-  if (failed || !session.current()) return askToSignIn(failed);
+  if (failed || !session.current()) return askToSignIn(failed ?? notice);
   try {
     await open();
   } catch (error) {
-    if (error.status === 401) return askToSignIn("The token is invalid or has expired.");
+    if (error.status === 401) return askToSignIn(api.TOKEN_REFUSED);
     append(document.body, [h("p", { class: "problem", role: "alert" }, error.message)]);
     setTimeout(() => location.reload(), 3000);
   }
   return undefined;
 }
 
-addEventListener("sign-out", () => {
-  session.end();
-  store.setSession(null);
-  askToSignIn("You are signed out.");
-});
-// A token that comes into an open page (a second address from the command line) begins anew.
-addEventListener("hashchange", () => { if (location.hash.startsWith("#token=")) location.reload(); });
 begin();

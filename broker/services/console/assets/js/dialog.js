@@ -6,7 +6,7 @@ import { fill, h, icon, problem } from "./dom.js";
 /** @typedef {import("./widgets.js").Content} Content */
 
 /**
- * Opens a modal dialog. It is removed when it closes, and it closes when the user leaves the page or is signed out.
+ * Opens a modal dialog. It is removed when it closes, and it closes when the user leaves the page.
  * @param {string} title
  * @param {HTMLElement} form
  * @returns {HTMLDialogElement}

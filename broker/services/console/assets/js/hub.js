@@ -14,7 +14,7 @@ let token = null;
 /** @type {{session: string, answer: Promise<any>} | null} Concurrent calls share one request, because each is audited. */
 let pending = null;
 
-/** The token for the REST API. It belongs to one session, so the next user of this tab can't use it. */
+/** The token for the REST API. It is replaced whenever the session's token changes. */
 async function currentToken() {
   const signedIn = session.current();
   if (!token || token.session !== signedIn || token.expires - RENEWAL_MARGIN_SECONDS < Date.now() / 1000) {

@@ -25,7 +25,7 @@ export async function leave() {
 export async function comeBack() {
   const said = new URLSearchParams(location.search);
   if (!said.has("state")) {
-    if (!(await session.renewIfExpired())) session.end();
+    if (!(await session.renewIfExpired())) session.forget();
     return null;
   }
   history.replaceState(null, "", location.pathname + "#/overview");

@@ -66,11 +66,3 @@ export function start() {
   addEventListener("pointerdown", stay, true);
   addEventListener("keydown", onKey);
 }
-
-/** Stops. */
-export function stop() {
-  removeEventListener("keydown", onSecond, true);
-  removeEventListener("pointerdown", stay, true);
-  removeEventListener("keydown", onKey);
-  stay();
-}

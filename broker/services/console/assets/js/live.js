@@ -2,52 +2,52 @@
 
 import * as api from "./api.js";
 import * as hub from "./hub.js";
+import * as session from "./session.js";
 import * as store from "./store.js";
 
+const HEARTBEAT_MS = 5000;
 const STATUS_MS = 5000;
 const STATUS_POLLING_MS = 2000;
 const ALARMS_MS = 5000;
 const RETRY_MS = [0, 500, 1000, 2000, 4000, 8000];
 
 let connection = null;
-let stopped = true;
 let stopStatus = () => {};
 
-/** Starts; the returned function stops it. */
+/** Starts. It runs for as long as the page. */
 export function start() {
-  stopped = false;
+  follow(HEARTBEAT_MS, "heartbeat", takeHeartbeat);
   followStatus(STATUS_MS);
-  if (store.session?.may.live) connect(0);
+  if (store.session.may.live) connect(0);
   else poll();
-  const tidy = setInterval(store.forgetPlaces, 30_000);
-  const stopAlarms = store.session?.may.telemetry ? api.poll(ALARMS_MS, loadAlarms) : null;
-  return () => {
-    stopped = true;
-    stopAlarms?.();
-    stopStatus();
-    clearInterval(tidy);
-    connection?.stop();
-    connection = null;
-  };
+  setInterval(store.forgetPlaces, 30_000);
+  if (store.session.may.telemetry) api.poll(ALARMS_MS, loadAlarms);
 }
 
-async function loadAlarms(signal) {
-  const answer = await hub.call("GET", "hub/alarms?state=active&acknowledged=false&limit=20");
-  if (!signal.aborted) store.takeAlarms(answer);
+/** The page may hold data that changed permissions no longer cover. */
+function takeHeartbeat({ now, permissions }) {
+  store.setTime(now);
+  if (JSON.stringify(permissions) !== JSON.stringify(store.session.permissions)) session.restart();
 }
+
+async function loadAlarms() {
+  store.takeAlarms(await hub.call("GET", "hub/alarms?state=active&acknowledged=false&limit=20"));
+}
+
+/** Polls a path until the returned function is called. Without a live feed, the answers also show whether the node is reachable. */
+const follow = (ms, path, take) => api.poll(ms, async (signal) => {
+  try {
+    take(await api.get(path, signal));
+    if (store.link === "lost" && !connection) store.setLink("polling");
+  } catch (error) {
+    if (error.status === 0 && !connection) store.setLink("lost");
+    throw error;
+  }
+});
 
 function followStatus(ms) {
   stopStatus();
-  if (!store.session?.may.status) return;
-  stopStatus = api.poll(ms, async (signal) => {
-    try {
-      store.setStatus(await api.get("status", signal));
-      if (store.link === "lost" && !connection) store.setLink("polling");
-    } catch (error) {
-      if (error.status === 0 && !connection) store.setLink("lost");
-      throw error;
-    }
-  });
+  if (store.session.may.status) stopStatus = follow(ms, "status", store.setStatus);
 }
 
 /** Without a realtime tier, or the right to watch, the status is asked more often. */
@@ -60,19 +60,16 @@ const wait = (ms) => new Promise((done) => setTimeout(done, ms));
 const retryAfter = (round) => RETRY_MS[Math.min(round, RETRY_MS.length - 1)] + Math.random() * 300;
 
 async function connect(round) {
-  while (!stopped) {
+  while (true) {
     await wait(round === 0 ? 0 : retryAfter(round));
-    // Who has signed out meanwhile asks for nothing more.
-    if (stopped) return;
     try {
       await open();
-      if (stopped) return;
       store.setLink("live");
       loadPlaces();
       return;
     } catch (error) {
       connection = null;
-      if (stopped || error.status === 401) return;
+      if (error.status === 401) return;
       if (error.status === 403 || error.status === 404) return poll();
       store.setLink(round === 0 ? "connecting" : "lost");
       round += 1;
@@ -83,7 +80,6 @@ async function connect(round) {
 async function open() {
   const { HubConnectionBuilder, LogLevel } = globalThis.signalR;
   const first = await api.post("negotiate");
-  if (stopped) return;
   const tokens = [first.accessToken];
   connection = new HubConnectionBuilder()
     // The path starts at the hub's root, which a proxy may have put below a prefix.
@@ -103,7 +99,6 @@ async function open() {
   connection.onreconnected(() => store.setLink("live"));
   connection.onclose(() => {
     connection = null;
-    if (stopped) return;
     store.setLink("lost");
     connect(1);
   });

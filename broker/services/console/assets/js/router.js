@@ -59,11 +59,3 @@ export function start(element, list, shown) {
   addEventListener("hashchange", show);
   show();
 }
-
-/** Leaves the view and stops. */
-export function stop() {
-  removeEventListener("hashchange", show);
-  current?.leave?.();
-  current = null;
-  target?.replaceChildren();
-}

@@ -4,9 +4,13 @@
 // address and the history at once; or it is signed here, from a connection string, with WebCrypto. The key
 // stays in this function's variables and goes nowhere. Or the node gives it to a user of the OIDC provider
 // (`issuer.js`), together with a renewal token that gets the next token before this one expires.
+//
+// A loaded page serves one session with one set of permissions. When the session ends or changes, the page is loaded again
+// (`restart`). That drops all data, drafts, timers and requests, so no other module has anything to clear.
 
 const KEPT = "fleetline.token";
 const KEPT_RENEWAL = "fleetline.renewal";
+const KEPT_NOTICE = "fleetline.notice";
 const TTL_SECONDS = 12 * 3600;
 /** The shortest time between two renewals, and the delay after a renewal that got no answer. */
 const RETRY_MS = 5000;
@@ -16,6 +20,9 @@ let renewal = null;
 let renewalTimer = 0;
 /** The renewal that is under way. */
 let renewing = null;
+
+/** Whether the page is about to be replaced. */
+export let isOver = false;
 
 /** Bytes in Base64, as tokens have it. */
 export const encode = (bytes) => btoa(String.fromCharCode(...bytes)).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
@@ -78,7 +85,7 @@ async function requestRenewal() {
     const [after, before] = [answer.token, token].map(claims).map((found) => JSON.stringify([found?.role, found?.policies]));
     keep(answer.token, answer.renewal);
     // The menu and the open page were built for the previous role and policies.
-    if (after !== before) location.reload();
+    if (after !== before) restart();
   } else if (response && response.status < 500 && response.status !== 429) {
     // The provider has ended the session, or the user has lost the role. The present token lasts until it expires.
     keep(token);
@@ -92,26 +99,64 @@ async function requestRenewal() {
 /** Renews a token that has expired, for example while the computer slept. Gives false if that has to be tried again later. */
 export const renewIfExpired = async () => (renewal && !isUsable(token) ? renew() : true);
 
+/** The value of a key in the tab's storage, or null. */
+function stored(name) {
+  try {
+    return sessionStorage.getItem(name);
+  } catch {
+    return null;
+  }
+}
+
 /** Takes the token from the address, or the one that this tab has. */
 export function start() {
+  addEventListener("hashchange", () => { if (location.hash.startsWith("#token=")) restart(); });
+  // The Back button can revive a page from the browser's cache after a later page of this tab has signed out.
+  addEventListener("pageshow", (event) => { if (event.persisted && stored(KEPT) !== token) restart(); });
   const found = /^#token=([\w.-]+)$/.exec(location.hash);
   if (found) {
     history.replaceState(null, "", location.pathname + "#/overview");
     keep(found[1]);
     return;
   }
-  try {
-    keep(sessionStorage.getItem(KEPT), sessionStorage.getItem(KEPT_RENEWAL));
-  } catch {
-    token = null;
-  }
+  keep(stored(KEPT), stored(KEPT_RENEWAL));
 }
 
 /** The token, or null. */
 export const current = () => (isUsable(token) ? token : null);
 
-/** Forgets it. */
-export const end = () => keep(null);
+/** Forgets a token that has opened no session. */
+export const forget = () => keep(null);
+
+/** Replaces the page by a new one, which starts with the token in the address or in the tab's storage. */
+export function restart() {
+  if (isOver) return;
+  isOver = true;
+  [token, renewal] = [null, null];
+  clearTimeout(renewalTimer);
+  // The new page may take a while.
+  document.documentElement.hidden = true;
+  location.reload();
+}
+
+/** Ends the session. The sign-in form shows `notice`. */
+export function end(notice) {
+  if (isOver) return;
+  try {
+    sessionStorage.clear();
+    sessionStorage.setItem(KEPT_NOTICE, notice);
+  } catch {
+    // Without storage there is nothing to clear, and the form has no notice.
+  }
+  restart();
+}
+
+/** Why the previous session of this tab has ended, or null. It is returned only once. */
+export function takeNotice() {
+  const notice = stored(KEPT_NOTICE);
+  if (notice) sessionStorage.removeItem(KEPT_NOTICE);
+  return notice;
+}
 
 /** Signs a token from a connection string of a shared access policy. */
 export async function signIn(text) {

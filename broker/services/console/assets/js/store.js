@@ -70,9 +70,11 @@ export function troubles() {
 
 export function setSession(value) {
   session = value;
-  notices = [];
-  knownAlarms = null;
-  emit("session", value);
+}
+
+/** Takes the node's time, in milliseconds since 1970. */
+export function setTime(now) {
+  skew = now - Date.now();
 }
 
 export function setLink(value) {
@@ -82,7 +84,7 @@ export function setLink(value) {
 }
 
 export function setStatus(value) {
-  skew = value.now - Date.now();
+  setTime(value.now);
   const before = status;
   status = value;
   for (const row of value.partitions) {

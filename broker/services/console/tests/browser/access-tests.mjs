@@ -172,3 +172,57 @@ test("access: functions/read alone shows the functions", "#/about", async (page,
   assert.deepEqual(await remind.locator(".logs span").allTextContents(), ["the worker has started"]);
   assert.deepEqual(await menu(page), ["Functions", "About"]);
 }, ["404"]);
+
+test("access: a user with some devices gets no figures of the hub", "#/about", async (page, server) => {
+  await signInAs(page, server, ["devices", "twins", "telemetry"], { permissions: [SUPPORT] });
+  await page.getByRole("region", { name: "Devices in trouble" }).waitFor();
+  assert.equal(await page.locator("#main .tile, #main .chart-panel, #main .records-panel").count(), 0);
+  await page.route("**/console/api/**", (route) => route.abort());
+  await page.locator("#banner", { hasText: "Connection lost" }).waitFor();
+  await page.unroute("**/console/api/**");
+  await page.locator("#banner").waitFor({ state: "hidden" });
+}, ["ERR_FAILED"]);
+
+test("access: no change of an MQTT client undoes that of another administrator", "#/mqtt-clients/pumps", async (page, server) => {
+  const { admin, world } = server;
+  const actions = [["Edit", "Save"], ["New password", "Replace password"], ["Disable", "Disable"], ["Enable", "Enable"], ["Delete", "Delete"]];
+  for (const [action, confirmation] of actions) {
+    await press(page, action);
+    Object.assign(world.clients.pumps, { denyPublish: [`lock/${admin.clientVersion}`], disabled: action === "Disable" });
+    admin.clientVersion += 1;
+    const answer = page.waitForResponse((response) => response.request().method() !== "GET" && response.url().includes("/clients/pumps"));
+    await press(dialog(page), confirmation);
+    assert.equal((await answer).status(), 412, action);
+    await dialog(page).getByText("has changed since you opened it").waitFor();
+    await finish(page, "Cancel");
+    await fact(page, "Never publishes to", world.clients.pumps.denyPublish[0]);
+  }
+  assert.deepEqual(admin.changes, []);
+  await press(page, "Edit");
+  await finish(page, "Save");
+  assert.deepEqual(admin.changes[0][2].denyPublish, world.clients.pumps.denyPublish);
+}, ["412"]);
+
+test("access: adding an MQTT client doesn't replace one that was created at the same time", "#/mqtt-clients", async (page, server) => {
+  await page.route("**/clients/pumps?*", (route) => (route.request().method() === "GET" ? route.fulfill({ status: 404 }) : route.continue()));
+  await press(page, "Add client");
+  await field(page, "User name").fill("pumps");
+  const answer = page.waitForResponse((response) => response.request().method() === "PUT");
+  await press(dialog(page), "Add");
+  assert.equal((await answer).status(), 412);
+  await dialog(page).getByText("already exists").waitFor();
+  assert.deepEqual(server.admin.changes, []);
+}, ["404", "412"]);
+
+test("access: no change of a policy undoes that of another administrator", "#/policies", async (page, server) => {
+  await row(page, "service").waitFor();
+  const before = structuredClone(server.admin.settings.policies);
+  server.admin.settingsVersion += 1;
+  for (const [action, confirmation] of [["Edit", "Save"], ["Rotate key", "Rotate key"], ["Delete", "Delete"]]) {
+    await press(page, action);
+    await press(dialog(page), confirmation);
+    await dialog(page).getByText("has changed since you opened it").waitFor();
+    await finish(page, "Cancel");
+  }
+  assert.deepEqual(server.admin.settings.policies, before);
+}, ["412"]);

@@ -74,6 +74,10 @@ export class AdminApi {
     this.world = world;
     this.may = OWNER;
     this.session = { policy: "service", permissions: [SERVICE] };
+    /** Whether the console's API refuses every token. */
+    this.isRevoked = false;
+    /** The version of all MQTT clients. */
+    this.clientVersion = 1;
     /** Each request that changes something, as `[method, path, body]`. */
     this.changes = [];
     this.started = Date.now();
@@ -130,7 +134,7 @@ export class AdminApi {
     if (route === "settings-schema") send(200, SCHEMAS);
     else if (route === "settings") this.setting(request, url.searchParams, kind, body, send);
     else if (route === "kafka-groups") send(200, KAFKA_GROUPS);
-    else if (kind === "clients" && name) this.client(request.method, url, name, body, send);
+    else if (kind === "clients" && name) this.client(request, url, name, body, send);
     else if (kind === "sessions" && name) send(200, this.record(request.method, url, body));
     else return false;
     return true;
@@ -206,17 +210,20 @@ export class AdminApi {
   }
 
   /**
-   * @param {string} method
+   * @param {import("node:http").IncomingMessage} request
    * @param {URL} url
    * @param {string} name
    * @param {string} body
    * @param {Send} send
    */
-  client(method, url, name, body, send) {
+  client({ method, headers }, url, name, body, send) {
+    const etag = `"${this.clientVersion}"`;
+    const isOutdated = ![undefined, "*", etag].includes(headers["if-match"]);
+    if (isOutdated || (headers["if-none-match"] === "*" && this.world.clients[name])) return send(412, { Message: "the precondition has failed" });
     if (method !== "GET") return send(200, this.record(method, url, body));
     if (!this.world.clients[name]) return send(404, { Message: `no MQTT client is called ${name}` });
     const lastRefusal = { time: new Date(this.started).toISOString(), node: 2, reason: "the password is wrong" };
     const rest = { disabled: false, denyPublish: [], denySubscribe: ["site/secret/#"], thumbprints: [], byAuthority: false, byToken: false };
-    return send(200, { name, ...this.world.clients[name], ...rest, attributes: { site: "17" }, lastRefusal });
+    return send(200, { name, ...rest, ...this.world.clients[name], attributes: { site: "17" }, lastRefusal }, undefined, { etag });
   }
 }

@@ -21,6 +21,12 @@ export const dialog = (page) => page.locator("dialog.dialog").last();
 export const fact = (scope, name, value) => scope.locator(".facts > div", { hasText: name }).locator("dd", { hasText: value }).waitFor();
 export const go = (page, hash) => page.evaluate((to) => { location.hash = to; }, hash);
 
+export async function signOut(page) {
+  await go(page, "#/about");
+  await press(page, "Sign out");
+  await page.getByText("You are signed out.").waitFor();
+}
+
 /** Presses a button of the open dialog, and waits until that dialog has closed. */
 export async function finish(page, name) {
   const open = page.getByRole("dialog", { name: await dialog(page).getAttribute("aria-label"), exact: true });
@@ -315,11 +321,13 @@ test("overview: MQTT totals, and rates that a short tick can't distort", "#/over
 
 test("the next user of a tab doesn't inherit the token for the REST API", "#/policies", async (page) => {
   await row(page, "service").waitFor();
-  await page.evaluate(() => dispatchEvent(new Event("sign-out")));
+  await signOut(page);
   const requested = [];
   page.on("request", (request) => requested.push(new URL(request.url()).pathname));
   await page.locator("#connection-string").fill(CONNECTION_STRING);
   await press(page, "Sign in");
+  await page.locator(".pill.live").waitFor();
+  await go(page, "#/policies");
   await row(page, "service").waitFor();
   assert.ok(requested.includes("/console/api/hub-token"));
 });

@@ -101,12 +101,13 @@ function answer(state, request, url, body, send) {
   if (url.pathname.startsWith("/hub/mqtt/")) return topics(state, request, url, body, send);
   if (!url.pathname.startsWith("/console/api/")) return asset(url.pathname, send);
   if (url.pathname.startsWith("/console/api/sign-in")) return signIn(state, request.method, url.pathname, body, send);
-  if (!isGood(request.headers.authorization)) return send(401, { error: { status: 401, text: "sign in" } });
+  if (state.admin.isRevoked || !isGood(request.headers.authorization)) return send(401, { error: { status: 401, text: "sign in" } });
   if (state.admin.answerConsole(request.method, url, body, send)) return;
   const [what, id, part] = url.pathname.slice("/console/api/".length).split("/").map(decodeURIComponent);
   const number = (name, otherwise) => Number(url.searchParams.get(name) ?? otherwise);
   switch ([what, id && "id", part].filter(Boolean).join("/")) {
     case "session": return send(200, { ...state.admin.session, expires: Math.floor(now / 1000) + 3600, may: state.admin.may });
+    case "heartbeat": return send(200, { now, permissions: state.admin.session.permissions });
     case "hub-token": return send(200, { authorization: "SharedAccessSignature sr=hub.example&sig=s&se=9&skn=service", expires: Math.floor(now / 1000) + 600, host: "hub.example" });
     case "status": return send(200, world.status(now));
     case "functions": return send(200, world.functions(now));

@@ -7,12 +7,13 @@
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { ACCESS_TESTS } from "./access-tests.mjs";
-import { ADMIN_TESTS } from "./admin-tests.mjs";
+import { ADMIN_TESTS, signOut } from "./admin-tests.mjs";
 import { DATA_TESTS } from "./data-tests.mjs";
 import { HEALTH_TESTS } from "./health-tests.mjs";
 import { chromium } from "./packages.mjs";
 import { READING_TESTS } from "./reading-tests.mjs";
 import { CONNECTION_STRING, start, token } from "./server.mjs";
+import { SESSION_TESTS } from "./session-tests.mjs";
 import { WORKFLOW_TESTS } from "./workflow-tests.mjs";
 
 const shots = process.argv[2];
@@ -215,8 +216,7 @@ test("the overview lives: rates, map, alarms, records", async (server) => {
   await page.locator(".map-card dd", { hasText: "°" }).waitFor();
   await page.keyboard.press("Escape");
   await fits(page);
-  await page.evaluate(() => dispatchEvent(new Event("sign-out")));
-  await page.locator("#connection-string").waitFor();
+  await signOut(page);
   assert.equal(await page.evaluate(() => sessionStorage.length), 0);
   await page.done();
 });
@@ -462,7 +462,7 @@ test("every view in both themes and on a phone: readable, named, within the scre
 
 const chosen = (list) => (process.env.QUICK === "1" ? list.slice(0, 1) : list);
 
-for (const [name, hash, steps, statuses = ["412"]] of [ACCESS_TESTS, ADMIN_TESTS, DATA_TESTS, HEALTH_TESTS, WORKFLOW_TESTS].flatMap(chosen)) {
+for (const [name, hash, steps, statuses = ["412"]] of [ACCESS_TESTS, ADMIN_TESTS, DATA_TESTS, HEALTH_TESTS, SESSION_TESTS, WORKFLOW_TESTS].flatMap(chosen)) {
   test(name, async (server) => {
     const page = await open(server, { allow: (text) => statuses.some((status) => text.includes(status)) });
     await isLive(page);

@@ -3,6 +3,7 @@
 import { append, fill, h, icon, panel, setText } from "../dom.js";
 import { date } from "../format.js";
 import { showHelp } from "../keyboard.js";
+import { end } from "../session.js";
 import * as store from "../store.js";
 import { facts } from "../widgets.js";
 import { permissionsPanel } from "./permissions.js";
@@ -20,7 +21,7 @@ export function about(element) {
   const licences = h("pre", { tabindex: "0", "aria-label": "Licences" }, "…");
   append(element, [h("div", { class: "page about" },
     session.may.status && panel("Hub", null, hub),
-    panel("Signed in", h("button", { type: "button", class: "quiet", onclick: () => dispatchEvent(new Event("sign-out")) }, icon("out", "small"), "Sign out"),
+    panel("Signed in", h("button", { type: "button", class: "quiet", onclick: () => end("You are signed out.") }, icon("out", "small"), "Sign out"),
       h("div", { class: "pad" }, facts([
         [session.role ? "User" : "Policy", session.policy], Boolean(session.role) && ["Role", session.role], ["Session expires", date(session.expires * 1000)],
       ]))),

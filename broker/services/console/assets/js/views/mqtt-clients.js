@@ -18,6 +18,7 @@ const CLIENTS_SHOWN = 200;
 /**
  * @typedef {object} Client
  * @property {string} name
+ * @property {string} etag The version that the page has loaded.
  * @property {boolean} disabled
  * @property {string[]} publish
  * @property {string[]} subscribe
@@ -56,7 +57,8 @@ const path = (name) => `hub/mqtt/clients/${encodeURIComponent(name)}`;
  * @param {string} name
  * @returns {Promise<Client | null>}
  */
-const find = (name) => hub.call("GET", path(name)).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
+const find = (name) => hub.ask("GET", path(name))
+  .then(({ body, etag }) => ({ ...body, etag }), (error) => (error.status === 404 ? null : Promise.reject(error)));
 
 /** A password that needs no escaping in a URL or a shell. */
 const randomPassword = () => randomKey().replace(/[^A-Za-z0-9]/g, "").slice(0, 32);
@@ -75,10 +77,12 @@ function add(refresh) {
   const run = async () => {
     const name = nameInput.value.trim();
     if (name === "") throw new Error("Enter a user name.");
-    // A PUT would replace the permissions and the password of an existing client.
-    if (await find(name)) throw new Error(`The MQTT client ${name} already exists.`);
+    const taken = new Error(`The MQTT client ${name} already exists.`);
+    // A node of release 0.5.0 ignores the condition, and would replace the permissions and the password of an existing client.
+    if (await find(name)) throw taken;
     const password = randomPassword();
-    await hub.call("PUT", path(name), { ...rules.read(), password });
+    await hub.call("PUT", path(name), { ...rules.read(), password }, { "if-none-match": "*" })
+      .catch((error) => Promise.reject(error.status === 412 ? taken : error));
     await refresh();
     showPassword(name, password);
   };
@@ -130,7 +134,13 @@ export function mqttClients(element) {
  */
 function clientActions(client, refresh) {
   const { name } = client;
-  const change = (/** @type {object} */ fields) => hub.call("PATCH", path(name), fields).then(refresh);
+  /** @type {(method: string, fields?: object) => Promise<void>} Changes the client only if it still is as the page shows it. */
+  const write = (method, fields) => hub.call(method, path(name), fields, { "if-match": client.etag }).catch(async (error) => {
+    if (error.status !== 412) throw error;
+    await refresh();
+    throw new Error("The client has changed since you opened it, so nothing was saved. Close this dialog to see the change.", { cause: error });
+  });
+  const change = (/** @type {object} */ fields) => write("PATCH", fields).then(refresh);
   const edit = () => {
     const names = Object.keys(EDITABLE);
     const fields = editor({ type: "object", properties: EDITABLE, required: names }, Object.fromEntries(names.map((one) => [one, client[one]])));
@@ -148,7 +158,7 @@ function clientActions(client, refresh) {
     "The client's connections are closed, and it can't connect until you enable it.", "Disable", () => change({ disabled: true }));
   const remove = () => confirmDialog(`Delete the MQTT client ${name}?`,
     "The client's connections are closed, and its sessions and permissions are deleted.", "Delete", async () => {
-      await hub.call("DELETE", path(name));
+      await write("DELETE");
       router.go("#/mqtt-clients");
     });
   return [

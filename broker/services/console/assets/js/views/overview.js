@@ -144,6 +144,11 @@ export function overview(element) {
     mapPanel.scrollIntoView({ block: "nearest" });
     return true;
   });
+  // Everything else is about the whole hub.
+  if (!store.session.may.status && !store.session.may.live) {
+    append(element, [h("div", { class: "page narrow" }, trouble.element)]);
+    return trouble;
+  }
   const top = tiles(), chart = throughput(), records = recordFeed();
   const mapPanel = h("section", { class: "panel map-panel", "aria-label": "Map" });
   const grid = h("div", { class: "overview" }, trouble.element, top.element, chart.element, records.element);

@@ -1,26 +1,22 @@
 // The workflow that is being edited, with its undo history.
 //
-// An unsaved draft stays in memory while the user visits other pages. It can contain secrets, so it belongs to one
-// session and is never written to the browser's storage.
+// An unsaved draft stays in memory while the user visits other pages. It can contain secrets, so it is never
+// written to the browser's storage, and ends with the session's page.
 
 import * as hub from "../hub.js";
-import * as store from "../store.js";
+import * as session from "../session.js";
 import { parse, pretty } from "./json.js";
 import { pathOf } from "./runs.js";
 
 const UNDO_STEPS_MAX = 50;
 
-/** @type {WeakMap<object, Map<string, Draft>>} */
-const bySession = new WeakMap();
+/** @type {Map<string, Draft>} */
+const drafts = new Map();
 
-function drafts() {
-  if (!bySession.has(store.session)) bySession.set(store.session, new Map());
-  return bySession.get(store.session);
-}
+export const unsavedDrafts = () => [...drafts.values()].filter((draft) => draft.isUnsaved);
 
-export const unsavedDrafts = () => [...drafts().values()].filter((draft) => draft.isUnsaved);
-
-addEventListener("beforeunload", (event) => { if (store.session && unsavedDrafts().length > 0) event.preventDefault(); });
+// At the end of a session, the question would let the user keep the page with its data.
+addEventListener("beforeunload", (event) => { if (!session.isOver && unsavedDrafts().length > 0) event.preventDefault(); });
 
 export class Draft {
   /** @type {{run?: string, input?: unknown, mocks?: unknown}} The inputs of Try. */
@@ -44,7 +40,7 @@ export class Draft {
     this.text = pretty(definition);
     this.definition = parse(this.text);
     if (version) this.#savedText = this.text;
-    drafts().set(pathOf(app, name), this);
+    drafts.set(pathOf(app, name), this);
   }
 
   /**
@@ -53,7 +49,7 @@ export class Draft {
    * @param {string} name
    */
   static async open(app, name) {
-    const earlier = drafts().get(pathOf(app, name));
+    const earlier = drafts.get(pathOf(app, name));
     if (earlier?.isUnsaved) return earlier;
     const { properties } = parse((await hub.ask("GET", pathOf(app, name))).text);
     return new Draft(app, name, properties.definition, properties.version);
@@ -81,7 +77,7 @@ export class Draft {
     this.#lastSource = null;
   }
 
-  discard() { drafts().delete(pathOf(this.app, this.name)); }
+  discard() { drafts.delete(pathOf(this.app, this.name)); }
 
   request() { return { properties: { definition: parse(this.text) } }; }
 
