@@ -5,7 +5,7 @@ import { SUPPORT } from "./access-api.mjs";
 import { go, press, signOut } from "./admin-tests.mjs";
 import { CONNECTION_STRING, token } from "./server.mjs";
 
-/** @typedef {(page: any, server: any) => Promise<unknown>} Steps */
+/** @typedef {(page: any, server: any) => Promise<void>} Steps */
 
 /** @type {(page: any, name: string, code: string) => Promise<any>} Runs `code` with one of the page's modules as `module`. */
 const withModule = (page, name, code) => page.evaluate(`import(new URL("js/${name}.js", document.baseURI).href).then((module) => { ${code} })`);
