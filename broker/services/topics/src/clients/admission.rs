@@ -8,13 +8,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use fleetline_hub::devices::connections::Link;
-use fleetline_hub::settings::HubSettings;
-use fleetline_settings::definitions::mqtt_auth_service::MQTT_AUTH_SERVICE;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::admitted::Admitted;
-use super::auth_service::sends_address;
 use super::grant::GrantRow;
 
 /// What a client has presented, for the authentication service.
@@ -116,10 +113,8 @@ impl Admission {
     }
 
     /// The client's address, if the authentication service or its ACL may have relied on that address.
-    pub(super) fn bound_address(&self, settings: &HubSettings) -> Option<IpAddr> {
-        let is_bound = self.has_sent_address
-            || self.consent.lock().uses_address
-            || sends_address(settings.get(&MQTT_AUTH_SERVICE));
+    pub(super) fn bound_address(&self) -> Option<IpAddr> {
+        let is_bound = self.has_sent_address || self.consent.lock().uses_address;
         is_bound.then_some(self.credentials.address)
     }
 

@@ -61,7 +61,7 @@ impl Admitted {
             return at(address).is_some_and(|there| at(first) == Some(there));
         }
         let admission = self.admission.as_ref().and_then(Weak::upgrade);
-        let bound = admission.and_then(|admission| admission.bound_address(settings));
+        let bound = admission.and_then(|admission| admission.bound_address());
         bound.is_none_or(|bound| bound == address.to_canonical())
     }
 

@@ -41,8 +41,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::cache::Cache;
-pub(super) use self::request::sends_address;
-use self::request::{Transport, http_client, request};
+use self::request::{Transport, http_client, request, sends_address};
 use self::response::{Decision, decision};
 use self::schedule::Schedule;
 use super::admission::{Admission, Consent, Credentials, FOR_EVER};

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn gains_are_told_from_losses() {
+    fn only_a_pure_gain_includes_the_old_rules() {
         for (before, now, expected) in [
             ("", "a", true),
             ("a/#", "a/# b/#", true),

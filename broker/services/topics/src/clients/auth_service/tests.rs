@@ -109,10 +109,10 @@ impl World {
         let admitted = clients.stay(&rights, "c&1", &registered.link).await.unwrap();
         (rights.admission.unwrap(), Open { link: registered.link.clone(), admitted, _registered: registered })
     }
+}
 
-    fn bound_address(&self, rights: &Rights) -> Option<IpAddr> {
-        rights.admission.as_ref().unwrap().bound_address(&self.service.devices.settings())
-    }
+fn bound_address(rights: &Rights) -> Option<IpAddr> {
+    rights.admission.as_ref().unwrap().bound_address()
 }
 
 #[tokio::test(start_paused = true)]
@@ -268,7 +268,7 @@ async fn the_cache_does_not_carry_a_condition_to_another_client() {
         world.respond(Some(json!({ "result": "allow", "acl": [rule] })));
         let rights = world.clients().login_by_service(credentials("right")).await.unwrap().unwrap();
         assert!(rights.may_publish("t"));
-        assert_eq!(world.bound_address(&rights).is_some(), name == "ipaddr");
+        assert_eq!(bound_address(&rights).is_some(), name == "ipaddr");
         assert!(
             !world.clients().login_by_service(elsewhere.clone()).await.unwrap().unwrap().may_publish("t")
         );
@@ -369,7 +369,6 @@ async fn a_login_that_overlaps_a_change_of_the_setting_is_repeated() {
 async fn a_login_depends_on_its_certificate_and_on_an_address_that_is_sent() {
     let world = World::new();
     let clients = world.clients();
-    let bound_address = |rights: &Rights| world.bound_address(rights);
     let plain = clients.login_by_service(credentials("right")).await.unwrap().unwrap();
     assert_eq!((plain.by_authority, bound_address(&plain)), (false, None));
 
