@@ -72,10 +72,11 @@ test(
       assert.deepStrictEqual([claims['asrs.s.uid'], claims['asrs.s.aeo']], ['anna', Date.parse(me.expires_on) / 1000]);
 
       // It also closes the connection when all sessions are ended, and the token opens no other connection.
-      const client = await started(url, { target: 'news', token: accessToken });
+      const connect = () => started(url, /** @type {any} */ ({ target: 'news', token: accessToken }));
+      const client = await connect();
       await runner('fleetline', { arguments: ['hub', 'end-sessions'] });
       assert.match(String(await client.closed.next('the connection closes')), /session has ended/);
-      await assert.rejects(started(url, { target: 'news', token: accessToken }), /401/);
+      await assert.rejects(connect(), /401/);
       await signIn();
       assert.strictEqual((await send('/api/user')).status, 200);
 
