@@ -32,7 +32,7 @@ from chart_kit import (
 OLD_VALUES = Path(__file__).with_name("chart-values-0.2.0.yaml")
 KEY = existing("Secret", "hub-fleetline-cluster-key")
 BACKUP = {"backup": {"schedule": "@daily", "claim": "backups", "keySecret": "backup-key"}}
-KEYLESS = {"schedule": "@daily", "claim": "backups"}
+KEYLESS: Object = {"schedule": "@daily", "claim": "backups"}
 RESTORE = {**BACKUP, "restore": {"enabled": True}}
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 MOUNTS = {
@@ -301,10 +301,10 @@ class Upgrades(unittest.TestCase):
                 self.assertEqual(render(values, cluster(5), chart), render({**old, **values}, cluster(5)))
             for values in RESTORE, {"recover": {"enabled": True}}:
                 self.assertEqual(pod(render(values, chart=chart), "Job"), pod(render({**old, **values}), "Job"))
-            values = {"dataKey": {"secret": "data"}, "backup": KEYLESS}
-            self.assertRaisesRegex(Refused, "backup.unencrypted=true", render, values, chart=chart)
-            values["backup"] = {**KEYLESS, "unencrypted": True}
-            self.assertEqual(create_flags(render(values, chart=chart)), ["--unencrypted"])
+            forgotten = {"dataKey": {"secret": "data"}, "backup": KEYLESS}
+            self.assertRaisesRegex(Refused, "backup.unencrypted=true", render, forgotten, chart=chart)
+            declared = {**forgotten, "backup": {**KEYLESS, "unencrypted": True}}
+            self.assertEqual(create_flags(render(declared, chart=chart)), ["--unencrypted"])
 
     def test_immutable_fields_are_those_of_0_2_0(self) -> None:
         spec = one(render({**MOUNTS, "podLabels": {"team": "iot"}}), "StatefulSet")["spec"]
