@@ -285,7 +285,7 @@ async fn an_open_connection_uses_the_permissions_that_its_client_gains() {
     // The stored scope has grown, so the messages of the gained topics wait while they are forbidden again.
     allow(&["a/#"]).await;
     assert_eq!(guest.until_end().await, [""; 0]);
-    assert_eq!(finish(&mut owner).await, "a/guest");
+    assert_eq!(topic(&mut owner).await, "a/guest");
     retain(&mut owner, &["b/wide", "c/wide", "a/wide"]).await;
     let mut guest = connect_accepted(&world, &login("guest", "guest"), None).await;
     assert_eq!(finish(&mut guest).await, "a/wide");
@@ -386,13 +386,15 @@ async fn an_anonymous_client_gains_a_rule_and_can_still_move() {
 async fn a_gain_does_not_end_a_connection_that_waits_for_its_lease() {
     let (world, _) = world().await;
     let mut guest = connect_accepted(&world, &login("guest", "guest"), None).await;
-    world.node.set_lease(LeaseState::Lost);
+    world.hub.stall(1);
+    world.hub.reach(1, false);
     tokio::time::sleep(std::time::Duration::from_secs(20)).await;
     guest.publish("b", b"x", 1).await;
     assert_eq!(guest.now().await, None);
     world.connections.set_all(Admitted::GAINED);
     assert_eq!(guest.now().await, None);
-    world.node.set_lease(LeaseState::Held);
+    world.hub.resume(1);
+    world.hub.reach(1, true);
     assert_eq!(guest.next().await, "puback 1");
 }
 
