@@ -1,6 +1,6 @@
 //! Creates, changes and deletes MQTT clients for the routes in `http`, and makes all nodes enforce the change.
 //!
-//! Invariant: a request that doesn't mention a client's deny rules leaves them in place.
+//! Invariant: a request that doesn't mention a client's deny rules or `disabled` leaves them as they are.
 
 use std::time::Duration;
 
@@ -101,7 +101,7 @@ impl Change {
         Ok(Change { creates: true, ..Change::patch(body)? })
     }
 
-    /// Reads the body of a PUT, which resets every absent field except for the password and the deny rules.
+    /// Reads the body of a PUT, which resets every absent field except for the password, the deny rules and `disabled`.
     pub(crate) fn put(body: &[u8]) -> Result<Change, String> {
         let given = Change::patch(body)?;
         Ok(Change {
@@ -110,7 +110,6 @@ impl Change {
             thumbprints: Some(given.thumbprints.unwrap_or_default()),
             by_authority: Some(given.by_authority.unwrap_or_default()),
             by_token: Some(given.by_token.unwrap_or_default()),
-            disabled: Some(given.disabled.unwrap_or_default()),
             attributes: Some(given.attributes.unwrap_or_default()),
             creates: true,
             ..given
@@ -256,14 +255,16 @@ mod tests {
     }
 
     #[test]
-    fn absent_deny_rules_stay_and_a_patch_changes_only_what_it_names() {
+    fn absent_restrictions_stay_and_a_patch_changes_only_what_it_names() {
         let body = json!({
             "password": "p", "publish": ["#"], "subscribe": [], "denyPublish": ["lock"], "disabled": true,
             "attributes": { "site": 17 },
         });
         let first = put(None, &body).unwrap();
         let second = put(Some(&first), &json!({ "publish": ["a"], "subscribe": [] })).unwrap();
-        assert_eq!((&second.denials, second.row.disabled), (&first.denials, false));
+        assert_eq!((&second.denials, second.row.disabled), (&first.denials, true));
+        let enabling = json!({ "publish": ["a"], "subscribe": [], "disabled": false });
+        assert!(!put(Some(&second), &enabling).unwrap().row.disabled);
         assert_eq!((second.row.password.as_str(), second.row.attributes.as_str()), ("hashed", ""));
         let patch = Change::patch(br#"{"password": "new"}"#).unwrap();
         let hash = "new hash".to_owned();
