@@ -174,7 +174,7 @@ impl Action {
         use Action::*;
         self.is_allowed_for_device()
             || self.is_allowed_for_signed_url()
-            || matches!(self, SignIn | ReadStatus | ReadDevices | ViewDevices | WriteDevices | DeleteDevices)
+            || matches!(self, SignIn | ReadDevices | ViewDevices | WriteDevices | DeleteDevices)
             || matches!(
                 self,
                 ReadTwins | QueryTwins | WriteTwins | ApplyConfiguration | InvokeMethods | ReadJobs
