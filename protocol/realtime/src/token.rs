@@ -145,11 +145,6 @@ pub fn verify_server(
     })
 }
 
-/// Whether one of the keys has signed the token, which may have expired.
-pub fn is_signed_by(token: &str, keys: &AccessKeys) -> bool {
-    open(token, keys).is_ok()
-}
-
 /// The claims of a verified client token as an app server expects them: with those of the service, and with .NET's long
 /// claim types.
 pub fn app_claims(token: &str, keys: &AccessKeys) -> Result<Vec<Claim>, TokenError> {
