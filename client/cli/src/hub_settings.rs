@@ -295,6 +295,7 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
     let mut value = wanted(args, &stored, version)?;
     setting.parse_texts(&mut value);
     let drawn = complete(setting, &mut value, &stored)?;
+    refuse_kept_keys(args, &value)?;
     let mut problems = setting.new_problems(&value, &stored);
     let ignored = unknown_fields::ignore(setting, Input::File, &mut problems);
     if let Some(warning) = &ignored {
@@ -405,6 +406,20 @@ fn wanted(args: &SetArgs, stored: &Value, version: u64) -> Result<Value, CliErro
         }
     }
     Ok(value)
+}
+
+/// Refuses `--remove` for a key that `completed` has again, because an omitted key keeps its value.
+fn refuse_kept_keys(args: &SetArgs, completed: &Value) -> Result<(), CliError> {
+    for part in &args.remove {
+        let (names, _) = part_of(args.name, part)?;
+        if names.iter().try_fold(completed, |value, name| value.get(name)).is_some() {
+            return Err(CliError::Usage(format!(
+                "{part} can't be removed, because an omitted key keeps its value, so nothing was changed\nhint: to revoke a key, \
+                 set PART=NEW-KEY, or PART= if the key is optional"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// `PART=VALUE`, unless it is a file whose name has a `=`.

@@ -284,3 +284,11 @@ async fn a_file_keeps_the_compatibility_switches_that_it_omits() {
         assert_eq!(hub.asked().await.json()["partitionKeyHash"], hash);
     }
 }
+
+#[tokio::test]
+async fn removing_a_key_that_would_stay_is_refused() {
+    let hub = FakeHub::start(vec![stored(POLICIES)]).await;
+    let error =
+        done(&mut hub.rest(), &["set", "policies", "--remove", "owner.secondaryKey"]).await.unwrap_err();
+    assert!(error.to_string().contains("owner.secondaryKey can't be removed"), "{error}");
+}
