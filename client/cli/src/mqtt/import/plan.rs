@@ -42,12 +42,13 @@ pub(super) fn make(
         let before = existing.get(&user.name);
         let mut client = before.cloned().unwrap_or_default();
         match &input.acl {
+            None if args.emqx.is_some() && !user.is_superuser && has_superuser_rules(&client.rules) => {
+                report.note(&user.place, format!("{} is no longer a superuser", user.name));
+                replace_rules(&mut client.rules, own_topics_of(user, report), &user.name, report);
+            }
             None if before.is_some() => {}
             None if user.is_superuser => client.rules = superuser_rules(user, report),
-            None => {
-                report.note("no --acl", "a new client may publish and subscribe only below clients/NAME");
-                client.rules = own_topics();
-            }
+            None => client.rules = own_topics_of(user, report),
             Some(_) if user.is_superuser && input.has_emqx_rules => {
                 let rules = superuser_rules(user, report);
                 replace_rules(&mut client.rules, rules, &user.name, report);
@@ -68,14 +69,33 @@ pub(super) fn make(
     Ok(Plan { writes, anonymous: input.acl.as_ref().and_then(|acl| anonymous(acl, args, report)) })
 }
 
+fn own_topics_of(user: &User, report: &mut Report) -> Rules {
+    report.note("no --acl", "a new client may publish and subscribe only below clients/NAME");
+    if user.name.contains('/') {
+        let text = format!(
+            "the topics of {} would lie among another name's topics, so give its rules with --acl",
+            user.name
+        );
+        report.error(&user.place, text);
+    }
+    own_topics()
+}
+
+const SUPERUSER_PUBLISH: [&str; 1] = ["#"];
+const SUPERUSER_SUBSCRIBE: [&str; 2] = ["#", "$SYS/#"];
+
 fn superuser_rules(user: &User, report: &mut Report) -> Rules {
     let text = format!("{} is a superuser, and may publish to # and subscribe to # and $SYS/#", user.name);
     report.note(&user.place, text);
     Rules {
-        publish: vec!["#".to_owned()],
-        subscribe: vec!["#".to_owned(), "$SYS/#".to_owned()],
+        publish: SUPERUSER_PUBLISH.map(str::to_owned).into(),
+        subscribe: SUPERUSER_SUBSCRIBE.map(str::to_owned).into(),
         ..Rules::default()
     }
+}
+
+fn has_superuser_rules(rules: &Rules) -> bool {
+    rules.publish == SUPERUSER_PUBLISH && rules.subscribe == SUPERUSER_SUBSCRIBE
 }
 
 /// Replaces a client's rules, but keeps its deny rules.

@@ -151,6 +151,27 @@ fn without_rules_only_a_superuser_gets_more_than_its_own_topics() {
 }
 
 #[test]
+fn a_demoted_superuser_gets_its_own_topics() {
+    let root = json!({ "root": { "publish": ["#"], "subscribe": ["#", "$SYS/#"], "denyPublish": ["a"] } });
+    let again = |file| import_into(root.clone(), &[file], ImportArgs::default()).rules("root");
+    assert_eq!(
+        again(("users", "user_id,password,is_superuser\nroot,p,false")),
+        ["clients/%u/#", "clients/%u/#", "a", ""]
+    );
+    for file in
+        [("users", "user_id,password,is_superuser\nroot,p,true"), ("passwd", "root:$7$101$c2FsdA==$aGFzaA==")]
+    {
+        assert_eq!(again(file), ["#", "# $SYS/#", "a", ""]);
+    }
+}
+
+#[test]
+fn a_name_below_another_name_needs_rules() {
+    let done = import(&[("users", "user_id,password\nsite,p\nsite/a,p")]);
+    assert_lines(&done.report.errors, &["line 3: the topics of site/a"]);
+}
+
+#[test]
 fn anonymous_clients_need_rules_and_networks() {
     #[derive(Parser)]
     struct Line {
