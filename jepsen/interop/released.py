@@ -31,8 +31,8 @@ ROOT = HERE.parents[1]
 TARGET = ROOT / "target"
 TREE = TARGET / "released"
 DIFFERENCES = HERE / "differences.toml"
-# How the names in that file begin that belong to `released_manual.py`.
-MANUAL = "manual: "
+# How the names in that file begin that belong to `released_manual.py`, and those of edited files of the harness.
+MANUAL, EDIT = "manual: ", "edit: "
 
 # The source tree stays as it is.
 sys.dont_write_bytecode = True
@@ -80,6 +80,8 @@ class Difference(NamedTuple):
 
     fails_with: str
     upgrade_step: str
+    # For an edit of the harness: the text that replaces `fails_with` in the file.
+    replacement: str = ""
 
 
 def last_release() -> tuple[str, str]:
@@ -123,14 +125,18 @@ def lacks(commit: str) -> str | None:
 def extract(commit: str) -> None:
     """Puts a commit's files into `TREE`, unless they are there."""
     stamp = TREE / ".commit"
+    edits = {name.removeprefix(EDIT): edit for name, edit in differences().items() if name.startswith(EDIT)}
     # The tree also holds virtual environments, and a release's script would reuse those of another Python.
-    made_of = f"{commit} {platform.python_version()}"
+    made_of = f"{commit} {platform.python_version()} {edits}"
     if stamp.exists() and stamp.read_text(encoding="ascii") == made_of:
         return
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
     shutil.rmtree(TREE, ignore_errors=True)
     TREE.mkdir()
     subprocess.run(["tar", "--extract", "--no-same-owner"], cwd=TREE, input=archive, check=True)
+    for name, edit in edits.items():
+        file = TREE / "jepsen/interop" / name
+        file.write_text(file.read_text(encoding="utf-8").replace(edit.fails_with, edit.replacement), encoding="utf-8")
     stamp.write_text(made_of, encoding="ascii")
 
 
@@ -147,7 +153,8 @@ class Run:
         def fits(patterns: list[str]) -> bool:
             return any(fnmatchcase(name, f"*{pattern}*") for pattern in patterns)
 
-        if name.startswith(MANUAL) or (self.options.quick and not any(name in names for names in QUICK.values())):
+        is_quick = any(name in names for names in QUICK.values())
+        if name.startswith((MANUAL, EDIT)) or (self.options.quick and not is_quick):
             return False
         return (not self.options.only or fits(self.options.only)) and not fits(self.options.skip)
 

@@ -75,15 +75,14 @@ def check_names(old: dict[str, str]) -> list[Outcome]:
 
 def library_options() -> list[str]:
     """The options with which rustc finds `CRATES` in the development build."""
-    options: set[str] = set()
     built = output(".ci/cargo", "build", "-p", "fleetline-client", "--examples", "--message-format=json")
-    for message in map(json.loads, built.splitlines()):
-        if message["reason"] != "compiler-artifact":
-            continue
-        for file in map(Path, message["filenames"]):
-            options.add(f"-Ldependency={file.parent}")
-            if message["target"]["name"] in CRATES and file.suffix in (".rlib", ".rmeta"):
-                options.add(f"--extern={message['target']['name']}={file}")
+    artifacts = [message for message in map(json.loads, built.splitlines()) if message["reason"] == "compiler-artifact"]
+    options = {f"-Ldependency={Path(file).parent}" for artifact in artifacts for file in artifact["filenames"]}
+    for name in CRATES:
+        # A build script may use a second build of a crate, with fewer features.
+        builds = (artifact for artifact in artifacts if artifact["target"]["name"] == name)
+        files = max(builds, key=lambda artifact: len(artifact["features"]))["filenames"]
+        options.update(f"--extern={name}={file}" for file in files)
     return sorted(options)
 
 
