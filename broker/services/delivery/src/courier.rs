@@ -152,6 +152,22 @@ impl ParkedMessages {
         self.0.park_all(outputs, reason).await
     }
 
+    /// Stores dead letters for an owner that delivers by itself. Returns false, and stores nothing, if the budget is full.
+    ///
+    /// # Errors
+    /// When the partition doesn't store them. Repeating the call is harmless.
+    pub async fn try_add_dead_letters(&self, outputs: &[Output], reason: &str) -> Result<bool, HubError> {
+        if outputs.iter().any(|output| self.0.room_for_dead(&sender_of(output)) != crate::parked::Room::Free) {
+            return Ok(false);
+        }
+        self.0.park_all(outputs, reason).await.map(|()| true)
+    }
+
+    /// Returns when the budget may have room again. It is safe to cancel this.
+    pub async fn wait_for_room(&self) {
+        tokio::time::timeout(BLOCKED_PAUSE, self.0.room.notified()).await.unwrap_or_default();
+    }
+
     /// Whether the sender's next message would be stored if it had to wait. If not, it would wait in the log.
     pub fn has_room_in_queue(&self, sender: &str) -> bool {
         self.0.index.lock().has_room_in_queue(sender)
