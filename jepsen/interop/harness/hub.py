@@ -19,6 +19,7 @@ import time
 import urllib.request
 from pathlib import Path
 
+from . import namespace
 from .balancer import Balancer, configuration
 from .catalog import DOTNET
 from .cgroup import MemoryGroup
@@ -44,10 +45,14 @@ KINDS = {
     "limited-node": (1, False),
     "tiers": (1, False),
     "tiers-cluster": (3, True),
+    "tiers-small-disks": (3, True),
 }
 REPLICAS = 3
 # The memory of each node of the kinds `limited` and `limited-node`.
 MEMORY_LIMIT_BYTES = 256 << 20
+# The disk of each node of the kind `tiers-small-disks`, and the options that suit such a disk.
+SMALL_DISK_BYTES = 256 << 20
+SMALL_DISK_OPTIONS = {"FLEETLINE_DISK_RESERVE": "16MiB", "FLEETLINE_LOG_SEGMENT": "4MiB"}
 # Their cases break nothing that others need: many run at a time.
 SHARED = {"single"}
 # Where Python and Node functions find their packages (`broker/services/workers/setup.sh`); a kind named `tiers` runs them.
@@ -162,7 +167,7 @@ class Hub:
         self.deployed = {}
         self.nodes, self.relays, self.reader, self.rest, self.store = [], {}, None, None, None
         self.balancer = None
-        # Why the nodes of the kind `limited` run without their limit, if they do.
+        # Why the nodes run without the limit of their memory or disk, if they do.
         self.limit_problem: str | None = None
 
     def start(self):
@@ -185,6 +190,8 @@ class Hub:
             self.nodes.append(node)
             if self.kind.startswith("limited"):
                 self._limit_memory(node)
+            if self.kind == "tiers-small-disks":
+                self._limit_disk(node)
             partitions = "32" if node.memory_group else "4"
             node.start(*(["--join", self._token()] if number > 1 else ["--partitions", partitions]))
             node.wait_ready()
@@ -203,13 +210,20 @@ class Hub:
         self.rest = Rest(hub, keeps=not relayed)
         self.wait_rest()
         self.write_endpoints()
-        # The reader keeps all records in memory, and these hubs get a gigabyte.
-        if not self.kind.startswith("backup-"):
+        # The reader keeps all records in memory, and these hubs get up to a gigabyte.
+        if not self.kind.startswith(("backup-", "tiers-small-disks")):
             self.reader = Reader(self.binary, self.context, os.path.join(self.home, "reader.log"))
 
     def _limit_memory(self, node: Node) -> None:
         try:
             node.memory_group = MemoryGroup(os.path.basename(node.folder), MEMORY_LIMIT_BYTES)
+        except OSError as error:
+            self.limit_problem = str(error)
+
+    def _limit_disk(self, node: Node) -> None:
+        node.environment = (node.environment or {}) | SMALL_DISK_OPTIONS
+        try:
+            namespace.mount_small_disk(node.folder, SMALL_DISK_BYTES)
         except OSError as error:
             self.limit_problem = str(error)
 

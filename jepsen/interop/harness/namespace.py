@@ -10,8 +10,9 @@ import os
 import socket
 import struct
 
-CLONE_NEWNET, CLONE_NEWUSER = 0x40000000, 0x10000000
+CLONE_NEWNET, CLONE_NEWUSER, CLONE_NEWNS = 0x40000000, 0x10000000, 0x20000
 SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 0x1
+MS_REC, MS_PRIVATE = 0x4000, 0x40000
 
 
 def enter():
@@ -48,6 +49,21 @@ def _set_up_user_namespace(user: int, group: int) -> bool:
     except OSError:
         return False
     return True
+
+
+def mount_small_disk(folder: str, size_bytes: int) -> None:
+    """Mounts a file system in memory, which only this thread and its later threads and processes see.
+
+    Raises `OSError` if the kernel refuses.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    os.makedirs(folder)
+    if (
+        libc.unshare(CLONE_NEWNS)
+        or libc.mount(None, b"/", None, MS_REC | MS_PRIVATE, None)
+        or libc.mount(b"tmpfs", folder.encode(), b"tmpfs", 0, f"size={size_bytes},mode=700".encode())
+    ):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def is_allowed() -> bool:
