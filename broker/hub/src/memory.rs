@@ -157,6 +157,8 @@ pub struct MemoryHub {
     pub audit: Mutex<Option<Arc<Audit>>>,
     /// The feature levels that its metadata report.
     pub release: Mutex<Release>,
+    /// The retention time and size that the metadata reports. Nothing is deleted because of them.
+    pub reported_retention: Mutex<Option<(u64, u64)>>,
     /// The request counters.
     pub counts: Counts,
 }
@@ -215,6 +217,7 @@ impl MemoryHub {
             cluster_changes: Mutex::default(),
             audit: Mutex::default(),
             release: Mutex::new(Release { level: FEATURE_LEVEL, ..Release::default() }),
+            reported_retention: Mutex::default(),
             counts: Counts::default(),
         };
         hub.control.lock().settings.feature_level = FEATURE_LEVEL;

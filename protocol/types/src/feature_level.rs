@@ -112,6 +112,10 @@ pub enum Feature {
     // Level 6
     /// `{$body.NAME}` in the binding expressions of functions.
     BodyExpressions,
+    /// The stored form of policies, IP rules and device CAs in which an omission grants nothing.
+    ExplicitAccess,
+    /// Dead letters keep large messages and leave the room of other documents alone, and a resend records its progress.
+    WholeDeadLetters,
 }
 
 impl Feature {
@@ -160,7 +164,7 @@ impl Feature {
             | Feature::RouteValues
             | Feature::RunRepairs
             | Feature::WaitingWork => 5,
-            Feature::BodyExpressions => 6,
+            Feature::BodyExpressions | Feature::ExplicitAccess | Feature::WholeDeadLetters => 6,
         }
     }
 }

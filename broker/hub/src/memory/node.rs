@@ -256,7 +256,7 @@ impl Hub for MemoryNode {
             leaders: led.map(|(id, (leader, _))| (id, leader, known.clone())).collect(),
             control_leader: nodes.alive.first().copied(),
             release: self.hub.release.lock().clone(),
-            retention: None,
+            retention: *self.hub.reported_retention.lock(),
             era: self.hub.era.load(Ordering::SeqCst),
             move_rate: 0,
         }

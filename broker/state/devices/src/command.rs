@@ -599,6 +599,7 @@ impl Op {
             Op::NoteDelivery(_) => Feature::DeliveryCounts.level(),
             Op::Depart(_) | Op::Arrive(_) => Feature::DeviceMoves.level(),
             Op::PutDocument(put) if put.is_backlog() => Feature::MqttBacklogs.level(),
+            Op::PutDocument(put) if put.is_large_message() => Feature::WholeDeadLetters.level(),
             Op::Bulk(bulk) => bulk.level(),
             Op::Configure(configure) if configure.has_level_5_fields() => Feature::RepeatedUpdates.level(),
             Op::SetUpdateToken(_) | Op::Configure(Configure { installed: Some(_), .. }) => {

@@ -11,7 +11,8 @@ use prost::Message;
 
 use crate::command::Condition;
 use crate::error::DeviceError;
-use crate::level_limits::DeviceLimits;
+use crate::hub_documents::is_undelivered;
+use crate::level_limits::{DOCUMENT_BYTES_MAX, DeviceLimits, UNDELIVERED_BYTES_MAX};
 use crate::rows::EventRow;
 
 /// The size limit of a document of MQTT backlogs, in every kind of partition.
@@ -40,13 +41,24 @@ impl PutDocument {
         self.name.starts_with("mqtt/backlog/")
     }
 
+    /// Whether it stores a dead letter or a waiting message that exceeds the size of other documents.
+    pub(crate) fn is_large_message(&self) -> bool {
+        self.value.len() > DOCUMENT_BYTES_MAX && is_undelivered(&self.name)
+    }
+
     /// Checks bounds that don't depend on state.
     pub(crate) fn check(&self, limits: &DeviceLimits) -> Result<(), DeviceError> {
         if self.name.is_empty() || self.name.len() > limits.document_name_max {
             let text = format!("a document's name has 1 to {} bytes", limits.document_name_max);
             return Err(DeviceError::invalid(text));
         }
-        let bytes_max = if self.is_backlog() { BACKLOG_BYTES_MAX } else { limits.document_bytes_max };
+        let bytes_max = if self.is_backlog() {
+            BACKLOG_BYTES_MAX
+        } else if self.is_large_message() {
+            UNDELIVERED_BYTES_MAX
+        } else {
+            limits.document_bytes_max
+        };
         if self.value.len() > bytes_max {
             Err(DeviceError::TooLarge(format!(
                 "document {} has {} bytes, at most {} are allowed",

@@ -99,6 +99,10 @@ limits! {
 /// Bytes of a document's name in a partition of MQTT topics, from feature level 4. It has room for a topic after a prefix.
 pub const TOPIC_DOCUMENT_NAME_MAX: usize = fleetline_batch::limits::LONG_KEY_BYTES_MAX + 64;
 
+/// Bytes of the document of a dead letter or a waiting message, from feature level 6. It has room for the largest record in
+/// Base64, and for the values that a route has selected from it.
+pub const UNDELIVERED_BYTES_MAX: usize = 8 << 20;
+
 /// The maximum time to live of a cloud-to-device message from feature level 5. The leader applies the hub's own maximum, which
 /// can be lower, before it proposes a message.
 const LONG_COMMAND_TTL_MS_MAX: u64 = 365 * 24 * 60 * 60 * 1000;

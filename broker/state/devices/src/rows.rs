@@ -433,6 +433,10 @@ pub struct DeviceHead {
     /// The highest ETag of a deleted identity. Written from feature level 4 on.
     #[prost(uint64, tag = "10")]
     pub deleted_etag: u64,
+    /// The documents that hold undelivered messages, and take no room from other documents. Written from feature level 6 on.
+    /// Deleting an older document lowers it too, so it never exceeds their real number.
+    #[prost(uint64, tag = "11")]
+    pub undelivered: u64,
 }
 
 /// A document.

@@ -6,7 +6,7 @@ use super::Applied;
 use crate::command::{Condition, DeviceReply};
 use crate::document::{Emit, PutDocument};
 use crate::error::DeviceError;
-use crate::hub_documents::always_has_room;
+use crate::hub_documents::{always_has_room, takes_no_room};
 use crate::rows::DocumentRow;
 use crate::state::DeviceState;
 use crate::twin_history;
@@ -55,10 +55,14 @@ impl DeviceState {
         if put.name == twin_history::WATCH {
             self.twin_history.paths = None;
         }
+        let undelivered = u64::from(takes_no_room(self.level, &put.name));
         if put.delete {
             if before.is_some() {
                 self.delete(out, KeyKind::Document, key);
-                self.change_head(|head| head.documents = head.documents.saturating_sub(1));
+                self.change_head(|head| {
+                    head.documents = head.documents.saturating_sub(1);
+                    head.undelivered = head.undelivered.saturating_sub(undelivered);
+                });
             }
             return Ok(DeviceReply::default());
         }
@@ -66,7 +70,10 @@ impl DeviceState {
             if !always_has_room(self.level, &put.name) {
                 self.check_room(1)?;
             }
-            self.change_head(|head| head.documents += 1);
+            self.change_head(|head| {
+                head.documents += 1;
+                head.undelivered += undelivered;
+            });
         }
         let row = DocumentRow { version: self.at, value: put.value.clone(), changed_ms: self.now };
         self.put(out, KeyKind::Document, key, &row);
@@ -75,7 +82,7 @@ impl DeviceState {
 
     pub(super) fn check_room(&self, new_documents: u64) -> Result<(), DeviceError> {
         let most = self.limits.documents_max;
-        if self.head.documents.saturating_add(new_documents) > most {
+        if self.head.documents.saturating_sub(self.head.undelivered).saturating_add(new_documents) > most {
             return Err(DeviceError::Limit(format!("a partition has at most {most} documents")));
         }
         Ok(())

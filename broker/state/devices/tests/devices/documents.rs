@@ -113,3 +113,37 @@ fn stored_form_of_commits() {
     assert!(Commit::decode_entry(&head, &body).unwrap_err().is_newer_format());
     assert!(Commit { next: 4, ..commit }.check().is_err());
 }
+
+#[test]
+fn dead_letters_take_no_room_from_other_documents() {
+    let mut hub = Hub::new();
+    hub.state.set_limits(DeviceLimits { documents_max: 2, ..hub.state.limits() });
+    let letter = |number: u32| format!("route/parked/db/{number}");
+    hub.state.set_level(5);
+    hub.ok(put(&letter(0), b"1", Condition::upsert()));
+    hub.state.set_level(6);
+    for number in 1..5 {
+        hub.ok(put(&letter(number), b"1", Condition::upsert()));
+    }
+    let is_stored =
+        |hub: &mut Hub, name: &str| hub.apply(put(name, b"1", Condition::upsert())).error.is_none();
+    assert_eq!(["a/1", "a/2"].map(|name| is_stored(&mut hub, name)), [true, false], "the old letter counts");
+    for number in 0..5 {
+        hub.ok(delete(&letter(number), Condition::upsert()));
+    }
+    assert_eq!(["a/2", "a/3"].map(|name| is_stored(&mut hub, name)), [true, false]);
+}
+
+#[test]
+fn only_a_dead_letter_can_be_large_and_only_from_level_6() {
+    let command = |name: &str, bytes: usize| {
+        let (name, value) = (name.to_owned(), vec![0; bytes].into());
+        let put = PutDocument { name, value, condition: Condition::upsert(), delete: false };
+        DeviceCommand::new(Op::PutDocument(put))
+    };
+    let large = command("route/parked/db/0", level_limits::UNDELIVERED_BYTES_MAX);
+    assert!(large.check().is_ok());
+    assert_eq!((large.level(), command("route/parked/db/0", DOCUMENT_BYTES_MAX).level()), (6, 1));
+    assert!(command("route/parked/db/0", level_limits::UNDELIVERED_BYTES_MAX + 1).check().is_err());
+    assert!(command("route/backlog/db/0", DOCUMENT_BYTES_MAX + 1).check().is_err());
+}
