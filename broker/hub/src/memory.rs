@@ -428,8 +428,11 @@ impl MemoryHub {
     /// A partition that has room for an append.
     fn with_room(&self, id: PartitionId) -> Result<&Partition, HubError> {
         let partition = self.partition(id)?;
-        let hub_bytes = self.control.lock().settings.retention_bytes;
-        check_room(self.settings().streams(), id, partition.head().stored_bytes(), hub_bytes)?;
+        let (hub_bytes, level) = {
+            let settings = &self.control.lock().settings;
+            (settings.retention_bytes, settings.feature_level)
+        };
+        check_room(self.settings().streams(), id, partition.head().stored_bytes(), hub_bytes, level)?;
         Ok(partition)
     }
 

@@ -108,8 +108,8 @@ pub async fn find(cluster: &dyn Cluster, name: &str) -> Result<Option<NamedStrea
     Ok(cluster.hub().streams().get(name).cloned())
 }
 
-/// Refuses an append to a partition that holds `bytes`, if its stream keeps all records and is full. `hub_bytes` is the
-/// hub's retention size.
+/// Refuses an append to a partition that holds `bytes`, if it is full and must not delete records for its size. `hub_bytes` is
+/// the hub's retention size, and `level` its feature level.
 ///
 /// # Errors
 /// `DiskFull`.
@@ -118,15 +118,26 @@ pub fn check_room(
     partition: PartitionId,
     bytes: u64,
     hub_bytes: u64,
+    level: u32,
 ) -> Result<(), HubError> {
     let Some(stream) = streams.of_partition(partition) else { return Ok(()) };
     let limit = stream.retention.bytes.unwrap_or(hub_bytes);
-    if !stream.retention.keep_all || bytes < limit {
+    if !stream.retention.refuses_when_full(level) || bytes < limit {
         return Ok(());
     }
+    let (promise, remedy) = if stream.retention.keep_all {
+        (
+            "keeps all records",
+            "raise the stream's retention size, or turn on compaction if only the latest record of each key is needed",
+        )
+    } else {
+        (
+            "keeps records for its retention time",
+            "give the stream a retention size, at which it then deletes its oldest records, or shorten its time",
+        )
+    };
     Err(HubError::DiskFull(format!(
-        "the stream {:?} keeps all records, and its partition {} has reached the limit of {limit} bytes: raise the \
-         stream's retention size, or turn on compaction if only the latest record of each key is needed",
+        "stream-full: the stream {:?} {promise}, and its partition {} has reached the limit of {limit} bytes: {remedy}",
         stream.name,
         partition.index()
     )))

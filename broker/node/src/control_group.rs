@@ -196,11 +196,7 @@ impl Control {
 
     /// The hub's retention as this node has applied it.
     pub(crate) fn retention(&self) -> RetentionPolicy {
-        let settings = &self.view().settings;
-        RetentionPolicy {
-            time: Duration::from_millis(settings.retention_ms),
-            bytes: settings.retention_bytes,
-        }
+        crate::hub_retention::policy(&self.view())
     }
 
     /// Must precede each append to a partition that may belong to a named stream.
@@ -224,14 +220,16 @@ impl Control {
         })
     }
 
-    /// Refuses an append to a full partition of a stream that keeps all records or is compacted.
+    /// Refuses an append to a full partition of a stream that must not delete for its size, or is compacted.
     fn check_room(&self, partition: &Partition, batch: &Bytes) -> Result<(), HubError> {
         if partition.id().stream_number().is_none() {
             return Ok(());
         }
         let streams = self.streams();
         let Some(stream) = streams.of_partition(partition.id()) else { return Ok(()) };
-        let (policy, head) = (CompactionPolicy::new(&streams, stream, self.retention()), partition.head());
+        let level = self.view().settings.feature_level;
+        let (policy, head) =
+            (CompactionPolicy::new(&streams, stream, self.retention(), level), partition.head());
         match policy.compaction {
             Some(_) => policy.admit(&stream.name, &head, batch),
             None => named_streams::check_room(
@@ -239,6 +237,7 @@ impl Control {
                 partition.id(),
                 head.stored_bytes(),
                 policy.retention.bytes,
+                level,
             ),
         }
     }

@@ -31,7 +31,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fleetline_access::audit::Audit;
-use fleetline_cluster::{ControlCommand, ControlState};
+use fleetline_cluster::ControlState;
 use fleetline_config::NodeConfig;
 use fleetline_devices::{ConnectionPlace, DeviceAnswer, DeviceKey, Request};
 use fleetline_env::Clock as _;
@@ -414,7 +414,7 @@ impl NodeDevices {
 
 /// Reads the hub's settings from the control state.
 fn settings_of(state: &ControlState, host_name: &str, host_names: &[String]) -> HubSettings {
-    let stored = |name: &str| state.hub.get(name).map(|setting| (setting.version, setting.value.clone()));
+    let stored = |name: &str| Some((state.hub_version(name), crate::hub_retention::shown_value(state, name)));
     HubSettings::read(host_name, host_names, stored)
 }
 
@@ -495,7 +495,7 @@ impl DeviceHub for NodeDevices {
             return Err(HubError::Unavailable("the hub, which waits for a majority of its seeds".to_owned()));
         }
         self.control.check_not_held(name)?;
-        let command = ControlCommand::PutHubSetting { name: name.to_owned(), value, expected_version };
+        let command = crate::hub_retention::to_put(&self.control.view(), name, value, expected_version)?;
         self.control.propose_and_refresh(&command).await?;
         if is_leased(name) {
             self.lease.complete_revocation().await?;

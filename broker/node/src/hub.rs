@@ -209,7 +209,7 @@ impl Hub for NodeHub {
                 level: state.settings.feature_level,
                 known: state.nodes.iter().map(|(node, member)| (*node, member.feature_level)).collect(),
             },
-            retention: Some((state.settings.retention_ms, state.settings.retention_bytes)),
+            retention: Some(crate::hub_retention::limits(&state)),
             era: self.era,
             move_rate: state.move_rate(),
         }

@@ -38,6 +38,7 @@ mod feature_level;
 mod health;
 mod hub;
 mod hub_name;
+mod hub_retention;
 mod local_api;
 mod maintenance;
 mod membership;

@@ -2,6 +2,7 @@
 
 pub(crate) mod disk_monitor;
 pub(crate) mod disk_space;
+pub(crate) mod full_streams;
 pub(crate) mod intervals;
 pub(crate) mod leader_commands;
 pub(crate) mod leader_transfer;

@@ -131,6 +131,7 @@ async fn compact(cluster: Rc<Cluster>, node_index: u64) {
         compaction: Some(Compaction { tombstone_ms: TOMBSTONE_MS, min_lag_ms: 0, max_lag_ms }),
         retention: RetentionPolicy { time: upkeep::FOR_EVER, bytes: 1 << 30 },
         keeps_all: true,
+        refuses_when_full: true,
     };
     let mut rng = cluster.rng(1400 + node_index);
     let mut known: Option<Compactor> = None;

@@ -21,6 +21,7 @@ pub mod oidc;
 pub mod policies;
 pub mod provisioning;
 pub mod readings;
+pub mod retention;
 pub mod routing;
 pub mod signalr;
 pub mod topic_streams;
@@ -37,6 +38,7 @@ pub const SETTINGS: &[Setting] = &[
     linked_hubs::LINKED_HUBS.untyped(),
     signalr::SIGNALR.untyped(),
     limits::LIMITS.untyped(),
+    retention::RETENTION.untyped(),
     cloud_to_device::CLOUD_TO_DEVICE.untyped(),
     fleet::FLEET.untyped(),
     routing::ROUTING.untyped(),

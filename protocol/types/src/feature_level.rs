@@ -112,6 +112,11 @@ pub enum Feature {
     // Level 6
     /// `{$body.NAME}` in the binding expressions of functions.
     BodyExpressions,
+    /// A single cloud-to-device message can be withdrawn. Deleting an identity purges its messages, and keeps its feedback.
+    CommandWithdrawal,
+    /// The retention is a hub setting whose size can follow the disks. A stream with its own time but without its own size refuses
+    /// appends at the hub's size.
+    RetentionSetting,
     /// The stored form of policies, IP rules and device CAs in which an omission grants nothing.
     ExplicitAccess,
     /// Dead letters keep large messages and leave the room of other documents alone, and a resend records its progress.
@@ -164,7 +169,11 @@ impl Feature {
             | Feature::RouteValues
             | Feature::RunRepairs
             | Feature::WaitingWork => 5,
-            Feature::BodyExpressions | Feature::ExplicitAccess | Feature::WholeDeadLetters => 6,
+            Feature::CommandWithdrawal
+            | Feature::RetentionSetting
+            | Feature::BodyExpressions
+            | Feature::ExplicitAccess
+            | Feature::WholeDeadLetters => 6,
         }
     }
 }

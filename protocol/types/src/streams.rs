@@ -22,7 +22,7 @@
 
 use std::fmt;
 
-use crate::{MemberId, PartitionId, TimestampMs};
+use crate::{Feature, MemberId, PartitionId, TimestampMs};
 
 mod compaction;
 mod configs;
@@ -48,8 +48,13 @@ pub const RETENTION_MS_MAX: u64 = 100 * 365 * 24 * 60 * 60 * 1000;
 /// The largest retention size of a partition: 1 PiB.
 pub const RETENTION_BYTES_MAX: u64 = 1 << 50;
 
-const RETENTION_MS_MIN: u64 = 1000;
-const RETENTION_BYTES_MIN: u64 = 1 << 20;
+/// The shortest retention time.
+pub const RETENTION_MS_MIN: u64 = 1000;
+/// The smallest retention size of a partition.
+pub const RETENTION_BYTES_MIN: u64 = 1 << 20;
+
+/// The config that marks a stream whose size was set by the upgrade, and not by its owner.
+const ADOPTED_SIZE: &str = "fleetline.adopted.size";
 /// Stream numbers end here, so that partition ids and group ids fit into 31 bits.
 const NUMBERS_END: u32 = 1 << 24;
 /// How fast the clock advances through a cycle of [`number_after_loss`]. It exceeds the rate at which a hub creates streams.
@@ -115,6 +120,16 @@ pub struct StreamRetention {
 }
 
 impl StreamRetention {
+    /// Whether the owner has asked for a time, but not for a size.
+    pub fn has_only_time(self) -> bool {
+        self.time_ms.is_some() && self.bytes.is_none() && !self.keep_all
+    }
+
+    /// Whether a partition at its size refuses appends instead of deleting records, in a hub at this feature level.
+    pub fn refuses_when_full(self, level: u32) -> bool {
+        self.keep_all || (self.has_only_time() && Feature::RetentionSetting.is_enabled_at(level))
+    }
+
     /// Checks that both limits are in their ranges.
     ///
     /// # Errors
@@ -360,7 +375,28 @@ impl StreamCatalog {
         let position = self.position(name)?;
         retention.check()?;
         self.streams[position].retention = retention;
+        self.configs.retain(|number, configs| {
+            if *number == self.streams[position].number {
+                configs.remove(ADOPTED_SIZE);
+            }
+            !configs.is_empty()
+        });
         Ok(self.streams[position].clone())
+    }
+
+    /// Gives a stream the hub's size as its own, so that it continues to delete at that size. The stream is marked until its
+    /// retention is next set.
+    pub fn adopt_size(&mut self, number: u32, bytes: u64) {
+        if let Some(stream) = self.streams.iter_mut().find(|stream| stream.number == number) {
+            stream.retention.bytes = Some(bytes);
+            self.configs.entry(number).or_default().insert(ADOPTED_SIZE.to_owned(), String::new());
+        }
+    }
+
+    /// The streams that [`StreamCatalog::adopt_size`] has marked.
+    pub fn with_adopted_size(&self) -> impl Iterator<Item = &NamedStream> {
+        let is_marked = |configs: &StreamConfigs| configs.contains_key(ADOPTED_SIZE);
+        self.iter().filter(move |stream| self.configs_of(stream.number).is_some_and(is_marked))
     }
 
     /// Removes a stream.

@@ -153,3 +153,12 @@ fn a_restored_hub_has_the_streams_and_their_records() {
     assert_eq!(restored.settings().streams(), hub.settings().streams());
     assert_eq!(restored.records_in(partition)[0].body, "kept");
 }
+
+#[test]
+fn a_stream_with_only_a_time_refuses_appends_at_the_size_of_its_hub() {
+    let mut streams = StreamCatalog::default();
+    streams.add("ledger", 1, StreamRetention { time_ms: Some(RETENTION_MS_MAX), ..DEFAULT }).unwrap();
+    let check = |bytes, level| check_room(&streams, PartitionId::of_stream(0, 0), bytes, 1000, level);
+    assert!(check(999, 6).is_ok() && check(1000, 5).is_ok());
+    assert!(matches!(check(1000, 6), Err(HubError::DiskFull(text)) if text.starts_with("stream-full")));
+}

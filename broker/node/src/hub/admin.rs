@@ -15,6 +15,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{ClusterChange, Hub, HubError};
 use fleetline_native::limits::HEAD_BYTES_MAX;
 use fleetline_native::model::{CertifyReply, CertifyRequest, Report};
+use fleetline_settings::definitions::retention::{HubRetention, RETENTION};
 use fleetline_types::GroupId;
 use serde_json::Value;
 
@@ -24,12 +25,13 @@ use crate::error::internal;
 use crate::feature_level;
 use crate::health::issues::Health;
 use crate::health::readiness::Readiness;
+use crate::hub_retention;
 use crate::membership::decommission::Decommissioner;
 use crate::membership::join_tokens::JoinTokens;
 use crate::membership::{restart_lock, seeds};
 use crate::pki::{ca_rotation, client_certificates};
-use crate::placement::leader_commands;
 use crate::placement::moves::Moves;
+use crate::placement::{full_streams, leader_commands};
 use crate::repair::replica_comparison::ReplicaComparison;
 use crate::settings_lease::SettingsLease;
 
@@ -80,7 +82,12 @@ impl Admin {
                 leader_commands::transfer(&self.control, partition, to).await
             }
             ClusterChange::Retention { time_ms, bytes } => {
-                self.apply(ControlCommand::SetRetention { time_ms, bytes }).await
+                // The version must be current. Without a leader, the proposal reports the failure.
+                drop(self.control.refresh().await);
+                let (state, wanted) =
+                    (self.control.view(), HubRetention { retention_ms: time_ms, retention_bytes: bytes });
+                self.apply(hub_retention::to_change(&state, &wanted, state.hub_version(RETENTION.name))?)
+                    .await
             }
             ClusterChange::MoveRate(rate) => {
                 let command = self.control.view().to_move_at(rate);
@@ -88,6 +95,7 @@ impl Admin {
             }
             ClusterChange::FinishUpgrade => {
                 let to = self.control.view().level_known_by_all();
+                full_streams::adopt_sizes(&self.control, &self.readiness.conditions, to).await?;
                 feature_level::raise(&self.control, to).await
             }
             ClusterChange::Resume => {

@@ -474,7 +474,8 @@ impl Cluster for ForwardingHub {
 
     fn setting(&self, name: &str) -> RawSetting {
         let state = self.hub.control.view();
-        RawSetting { name: name.to_owned(), version: state.hub_version(name), value: state.hub_value(name) }
+        let value = crate::hub_retention::shown_value(&state, name);
+        RawSetting { name: name.to_owned(), version: state.hub_version(name), value }
     }
 
     fn settings_with(&self, prefix: &str) -> Vec<RawSetting> {

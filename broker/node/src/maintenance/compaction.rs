@@ -39,7 +39,7 @@ struct Replica {
 
 fn policy_of(settings: &RetentionSettings, partition: PartitionId) -> Option<CompactionPolicy> {
     let stream = settings.streams.of_partition(partition)?;
-    Some(CompactionPolicy::new(&settings.streams, stream, settings.hub))
+    Some(CompactionPolicy::new(&settings.streams, stream, settings.hub, settings.level))
 }
 
 /// Settings that have every change that was committed before the call.

@@ -49,13 +49,13 @@ fn policy_of(
     partition: PartitionId,
     streams: &StreamCatalog,
     hub: RetentionPolicy,
+    level: u32,
 ) -> Option<RetentionPolicy> {
     if partition.stream_number().is_none() {
         return Some(hub);
     }
     // A stream that this node doesn't know yet may have a longer retention than the hub.
-    let policy = CompactionPolicy::new(streams, streams.of_partition(partition)?, hub);
-    (!policy.keeps_all).then_some(policy.retention)
+    CompactionPolicy::new(streams, streams.of_partition(partition)?, hub, level).trimming()
 }
 
 fn is_nearly_full(free_bytes: u64, reserve_bytes: u64) -> bool {
@@ -108,7 +108,7 @@ impl<'a> Round<'a> {
 
     fn policy(&self, partition: PartitionId) -> Option<RetentionPolicy> {
         let settings = self.settings()?;
-        policy_of(partition, &settings.streams, settings.hub)
+        policy_of(partition, &settings.streams, settings.hub, settings.level)
     }
 
     /// Afterward, the round's settings have every change that was committed before the call, or it has none.
@@ -541,11 +541,11 @@ mod tests {
         streams.add("short", 1, StreamRetention { time_ms: Some(5000), ..default }).unwrap();
         streams.add("small", 1, StreamRetention { bytes: Some(1 << 20), ..default }).unwrap();
         streams.add("all", 1, StreamRetention { keep_all: true, ..default }).unwrap();
-        let short = RetentionPolicy { time: Duration::from_secs(5), ..hub };
+        let short = RetentionPolicy { time: Duration::from_secs(5), bytes: u64::MAX };
         let small = RetentionPolicy { bytes: 1 << 20, ..hub };
-        let policies =
-            [0, 1, 2, 3, 4].map(|number| policy_of(PartitionId::of_stream(number, 0), &streams, hub));
+        let policies = [0, 1, 2, 3, 4]
+            .map(|number| policy_of(PartitionId::of_stream(number, 0), &streams, hub, FEATURE_LEVEL));
         assert_eq!(policies, [Some(hub), Some(short), Some(small), None, None]);
-        assert_eq!(policy_of(PartitionId::of_topics(0), &streams, hub), Some(hub));
+        assert_eq!(policy_of(PartitionId::of_topics(0), &streams, hub, FEATURE_LEVEL), Some(hub));
     }
 }

@@ -1,5 +1,5 @@
-//! The control group's leader decides where replicas belong: it detects lost nodes, proposes placement changes, and raises
-//! the feature level.
+//! The control group's leader decides where replicas belong: it detects lost nodes, proposes placement changes, fits the
+//! retention size to the disks, and raises the feature level.
 //!
 //! The plan itself is a pure function in `broker/state/cluster`. `reconcile` carries it out.
 
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_cluster::placement::{Observations, PlacementChange, plan};
+use fleetline_cluster::retention_size::SizePlanner;
 use fleetline_cluster::upgrade_delay::{self, Step};
 use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_env::Clock;
@@ -17,10 +18,11 @@ use fleetline_types::{GroupId, NodeId};
 use tokio::time::Instant;
 
 use crate::control_group::Control;
-use crate::feature_level;
+use crate::placement::full_streams;
 use crate::placement::intervals::{Pace, ticks};
 use crate::placement::node_conditions::NodeConditions;
 use crate::placement::reconcile::{Reconciler, alive};
+use crate::{feature_level, hub_retention};
 
 /// The maximum number of concurrent placement changes: normally, and while partitions are small, as when a new hub gets its
 /// second and third node. A cluster with more nodes gets one change for each node.
@@ -54,6 +56,7 @@ impl Planner {
     pub(crate) async fn run(self) {
         let mut pace = Pace::new(ticks(Duration::from_secs(1)), self.control.watch());
         let mut seen: BTreeMap<NodeId, Instant> = BTreeMap::new();
+        let mut sizes = SizePlanner::default();
         let begun = Instant::now();
         loop {
             if self.control.view().is_forming() {
@@ -63,6 +66,7 @@ impl Planner {
             }
             if !self.control.is_leader() {
                 seen.clear();
+                sizes = SizePlanner::default();
                 continue;
             }
             let state = self.control.view();
@@ -77,6 +81,7 @@ impl Planner {
             observed.down.extend(&down);
             self.propose_placement(&state, &observed).await;
             self.reconciler.reconcile_control(&state, &observed.lost, &down).await;
+            self.fit_retention(&mut sizes, &observed, begun.elapsed()).await;
             self.follow_upgrade(begun.elapsed()).await;
         }
     }
@@ -105,6 +110,26 @@ impl Planner {
         }
     }
 
+    async fn fit_retention(&self, sizes: &mut SizePlanner, observed: &Observations, uptime: Duration) {
+        let state = self.control.view();
+        let follows_disks = hub_retention::chosen(&state).follows_disks();
+        let Some(command) = sizes.next_command(&state, follows_disks, &observed.spaces, uptime) else {
+            return;
+        };
+        if let Err(error) = self.control.propose(&command).await {
+            tracing::debug!(%error, "fitting the retention size to the disks failed and will be retried");
+        } else if let Some(bytes) = self.control.view().size_for_disks()
+            && Some(bytes) != state.size_for_disks()
+        {
+            tracing::info!(bytes, "the retention size per partition now follows the disks");
+        }
+    }
+
+    async fn raise(&self, to: u32) -> Result<(), fleetline_native::HubError> {
+        full_streams::adopt_sizes(&self.control, &self.conditions, to).await?;
+        feature_level::raise(&self.control, to).await
+    }
+
     /// Raises the feature level, once all nodes have supported it for long enough.
     async fn follow_upgrade(&self, uptime: Duration) {
         static LOG: LogLimit = LogLimit::new();
@@ -115,7 +140,7 @@ impl Planner {
             self.upgrade_after,
         ) {
             Some(Step::Store(command)) => self.control.propose(&command).await.map(drop),
-            Some(Step::Raise(to)) => feature_level::raise(&self.control, to).await,
+            Some(Step::Raise(to)) => self.raise(to).await,
             None => Ok(()),
         };
         if let Err(error) = done

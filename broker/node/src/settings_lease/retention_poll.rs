@@ -31,12 +31,15 @@ use crate::peer_operation;
 pub(crate) struct RetentionSettings {
     pub(crate) hub: RetentionPolicy,
     pub(crate) streams: Arc<StreamCatalog>,
+    /// The cluster's feature level.
+    pub(crate) level: u32,
 }
 
 impl RetentionSettings {
     /// The settings that this node has applied.
     pub(crate) fn applied(control: &Control) -> RetentionSettings {
-        RetentionSettings { hub: control.retention(), streams: control.streams() }
+        let level = control.view().settings.feature_level;
+        RetentionSettings { hub: control.retention(), streams: control.streams(), level }
     }
 }
 
@@ -75,7 +78,11 @@ fn confirmed(reports: &BTreeMap<NodeId, RetentionReport>) -> Option<RetentionSet
     }
     answers.majority()?;
     let hub = RetentionPolicy { time: Duration::from_millis(newest.time_ms), bytes: newest.bytes };
-    Some(RetentionSettings { hub, streams: Arc::new(StreamCatalog::decode(&newest.streams)?) })
+    Some(RetentionSettings {
+        hub,
+        streams: Arc::new(StreamCatalog::decode(&newest.streams)?),
+        level: newest.level,
+    })
 }
 
 impl SettingsLease {
@@ -116,7 +123,7 @@ impl SettingsLease {
         let voters = if log.amnesia { Nodes::new() } else { voters };
         // The index is read first, so the settings are at least as new.
         let applied = *self.control.applied().borrow();
-        let RetentionSettings { hub, streams } = RetentionSettings::applied(&self.control);
+        let RetentionSettings { hub, streams, level } = RetentionSettings::applied(&self.control);
         let report = RetentionReport {
             voters: voters.iter().map(|node| node.0).collect(),
             last: log.last.map_or(0, |id| id.index.0),
@@ -124,7 +131,7 @@ impl SettingsLease {
             time_ms: u64::try_from(hub.time.as_millis()).unwrap_or(u64::MAX),
             bytes: hub.bytes,
             streams: StreamCatalog::encode(&streams).into(),
-            level: self.control.view().settings.feature_level,
+            level,
         };
         report.encode_to_vec().into()
     }

@@ -14,7 +14,7 @@ use crate::state::{
     FIRST_VOTERS_PREFIX, HUB_PREFIX, HubSetting, Member, Placement, decode_member, decode_placement,
     encode_hub_setting, encode_member, encode_placement, encode_settings, key_u64,
 };
-use crate::upgrade_delay;
+use crate::{retention_size, upgrade_delay};
 
 /// The settings that only control access.
 const OF_RIGHTS: [&str; 14] = [
@@ -84,12 +84,17 @@ pub fn placed_partition(kind: KeyKind, key: &[u8]) -> Option<PartitionId> {
     u32::try_from(id).ok().map(PartitionId)
 }
 
-/// Whether a hub setting describes the nodes of the original hub: which of them may or must lead, and since when they support
-/// the next feature level. A restored hub has other nodes.
+/// Whether a hub setting describes the nodes of the original hub: which of them may or must lead, their space, and since when
+/// they support the next feature level. A restored hub has other nodes.
 fn describes_nodes(name: &[u8]) -> bool {
-    [ControlState::MAINTENANCE_SETTING, ControlState::PINNED_LEADERS_SETTING, upgrade_delay::SETTING]
-        .map(str::as_bytes)
-        .contains(&name)
+    [
+        ControlState::MAINTENANCE_SETTING,
+        ControlState::PINNED_LEADERS_SETTING,
+        retention_size::SETTING,
+        upgrade_delay::SETTING,
+    ]
+    .map(str::as_bytes)
+    .contains(&name)
 }
 
 /// Returns the row to keep after a restore, or `None` to delete it. Rows of other kinds are unchanged.

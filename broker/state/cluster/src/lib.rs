@@ -24,6 +24,7 @@ pub mod placement;
 pub mod reconcile;
 pub mod removal_check;
 mod reply;
+pub mod retention_size;
 mod state;
 pub mod upgrade_delay;
 

@@ -129,9 +129,9 @@ pub struct Settings {
     pub next_node: u64,
     /// The cluster's current feature level.
     pub feature_level: u32,
-    /// How long streams are kept, in milliseconds.
+    /// How long streams are kept, in milliseconds, unless the hub setting `retention` is stored.
     pub retention_ms: u64,
-    /// How much of each partition's stream is kept, in bytes.
+    /// How much of each partition's stream is kept, in bytes, unless that setting is stored.
     pub retention_bytes: u64,
 }
 

@@ -119,7 +119,8 @@ impl Compactor {
         // Records that compaction can still remove must not push other records out.
         let can_shrink = policy.has_no_lag() || has_more != Ok(false);
         let counted = if can_shrink { head.compacted.bytes } else { head.stored_bytes() };
-        let excess = if policy.keeps_all { 0 } else { counted.saturating_sub(policy.retention.bytes) };
+        let excess =
+            if policy.refuses_when_full { 0 } else { counted.saturating_sub(policy.retention.bytes) };
         let planned = partition.scan_stream(move |query| plan_sweep(query, &head, expired, excess)).await?;
         let mut removes_more = self.propose(planned, term, &is_current).await?;
         if let Some(compaction) = policy.compaction {

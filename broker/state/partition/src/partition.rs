@@ -96,6 +96,11 @@ impl Partition {
         self.parts.published.gaps.borrow().clone()
     }
 
+    /// When the oldest record was enqueued, if the partition has a record and the store can be read.
+    pub fn oldest_enqueued(&self) -> Option<fleetline_types::TimestampMs> {
+        self.query().locate(self.head().start).ok()?.first().map(|place| place.time)
+    }
+
     pub(crate) fn query(&self) -> StreamQuery<'_> {
         StreamQuery::new(self.parts.store.as_ref(), self.parts.partition)
     }

@@ -9,12 +9,13 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetentionPolicy {
     /// How long a record is kept; it may stay for a hundredth longer, and for as long as all replicas were off
-    /// together. Default one day.
+    /// together.
     pub time: Duration,
-    /// How many bytes of log are kept per partition. Default 10 GiB.
+    /// How many bytes of log are kept per partition.
     pub bytes: u64,
 }
 
+/// The limits of a hub from before the setting `retention`, unless its operator has changed them.
 impl Default for RetentionPolicy {
     fn default() -> Self {
         RetentionPolicy { time: Duration::from_secs(24 * 60 * 60), bytes: 10 << 30 }

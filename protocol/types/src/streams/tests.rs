@@ -168,3 +168,32 @@ fn configs_precede_the_stored_form_and_end_with_their_stream() {
     configured.remove("ab").unwrap();
     assert!(!configured.has_configs());
 }
+
+#[test]
+fn only_a_size_that_the_owner_has_set_shortens_the_time_that_the_owner_has_set() {
+    let (time_ms, bytes) = (Some(RETENTION_MS_MAX), Some(1 << 20));
+    for (retention, refuses) in [
+        (DEFAULT, [false, false]),
+        (StreamRetention { time_ms, ..DEFAULT }, [false, true]),
+        (StreamRetention { bytes, ..DEFAULT }, [false, false]),
+        (StreamRetention { time_ms, bytes, keep_all: false }, [false, false]),
+        (StreamRetention { time_ms, bytes, keep_all: true }, [true, true]),
+    ] {
+        assert_eq!([5, 6].map(|level| retention.refuses_when_full(level)), refuses, "{retention:?}");
+    }
+}
+
+#[test]
+fn an_adopted_size_is_marked_until_the_owner_sets_the_retention() {
+    let mut catalog = StreamCatalog::default();
+    for name in ["first", "second"] {
+        let stream = catalog.add(name, 1, StreamRetention { time_ms: Some(5000), ..DEFAULT }).unwrap();
+        catalog.adopt_size(stream.number, 1 << 30);
+    }
+    let mut catalog = StreamCatalog::decode(&catalog.encode()).unwrap();
+    let adopted = catalog.get("first").unwrap().retention;
+    assert_eq!(adopted.bytes, Some(1 << 30));
+    catalog.set_retention("first", adopted).unwrap();
+    assert!(catalog.with_adopted_size().map(|stream| stream.name.as_str()).eq(["second"]));
+    assert_eq!(catalog.configs_of(0), None);
+}

@@ -21,17 +21,35 @@ pub struct CompactionPolicy {
     pub compaction: Option<Compaction>,
     /// The stream's limits.
     pub retention: RetentionPolicy,
-    /// Whether the stream refuses appends at its size limit, and deletes nothing for its age or size.
+    /// Whether the stream deletes nothing for its age or size.
     pub keeps_all: bool,
+    /// Whether the stream refuses appends at its size limit, and deletes nothing for its size.
+    pub refuses_when_full: bool,
 }
 
 impl CompactionPolicy {
-    /// The policy of a named stream, given the retention of its hub.
-    pub fn new(streams: &StreamCatalog, stream: &NamedStream, hub: RetentionPolicy) -> CompactionPolicy {
+    /// The policy of a named stream, given the retention and the feature level of its hub.
+    pub fn new(
+        streams: &StreamCatalog,
+        stream: &NamedStream,
+        hub: RetentionPolicy,
+        level: u32,
+    ) -> CompactionPolicy {
         let (own, compaction) = (stream.retention, streams.compaction_of(stream.number));
         let time = own.time_ms.map_or(hub.time, Duration::from_millis);
         let retention = RetentionPolicy { time, bytes: own.bytes.unwrap_or(hub.bytes) };
-        CompactionPolicy { compaction, retention, keeps_all: own.keep_all }
+        CompactionPolicy {
+            compaction,
+            retention,
+            keeps_all: own.keep_all,
+            refuses_when_full: own.refuses_when_full(level),
+        }
+    }
+
+    /// The limits at which the log's records are deleted. `None` if they never are.
+    pub fn trimming(&self) -> Option<RetentionPolicy> {
+        let bytes = if self.refuses_when_full { u64::MAX } else { self.retention.bytes };
+        (!self.keeps_all).then_some(RetentionPolicy { bytes, ..self.retention })
     }
 
     /// The bytes of the newest batches that stay in the log. They shrink as the rows approach the size limit.
@@ -69,7 +87,7 @@ impl CompactionPolicy {
             reason: format!("the stream {stream:?} is at its retention size, and is being compacted"),
             retry_after_ms: 100,
         };
-        if !self.keeps_all {
+        if !self.refuses_when_full {
             return if self.has_no_lag() && head.bytes >= limit { Err(busy()) } else { Ok(()) };
         }
         let bytes = head.stored_bytes();
@@ -80,7 +98,7 @@ impl CompactionPolicy {
             return Err(busy());
         }
         Err(HubError::DiskFull(format!(
-            "a partition of the compacted stream {stream:?} has reached the limit of {limit} bytes: raise the stream's \
+            "stream-full: a partition of the compacted stream {stream:?} has reached the limit of {limit} bytes: raise the stream's \
              retention size, or delete keys"
         )))
     }

@@ -21,6 +21,7 @@ const COMPACT: CompactionPolicy = CompactionPolicy {
     compaction: Some(EAGER),
     retention: RetentionPolicy { time: DAY, bytes: LIMIT },
     keeps_all: true,
+    refuses_when_full: true,
 };
 
 /// A record is `key=value`, or a key alone for a tombstone. A key that starts with `long` is stored like a long Kafka key.
@@ -195,7 +196,7 @@ async fn records_are_not_compacted_before_the_minimum_lag() {
 #[tokio::test(start_paused = true)]
 async fn retention_deletes_rows_also_after_compaction_is_turned_off() {
     let (world, compactor) = start().await;
-    let both = CompactionPolicy { keeps_all: false, ..COMPACT };
+    let both = CompactionPolicy { keeps_all: false, refuses_when_full: false, ..COMPACT };
     put(&world, &["a=1", "b=1"]).await;
     settle(&compactor, both).await;
     world.clock.advance(13 * HOUR);
