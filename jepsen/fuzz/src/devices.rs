@@ -365,7 +365,7 @@ fn single(input: &mut Input<'_>, kind: usize, index: u64) -> Op {
             settle: input.pick(&[0, 1, 2, 2, 9]),
             auth_version: epoch(input, index),
         }),
-        29 => Op::PurgeCommands(PurgeCommands { key }),
+        29 => Op::PurgeCommands(PurgeCommands { key, sequence: None }),
         30 => Op::ExpireCommands(ExpireCommands { keys: vec![key, DeviceKey::device("a")] }),
         31 => Op::LockFeedback(LockFeedback {
             token: input.pick(&["f1", "f2", ""]).into(),

@@ -131,7 +131,7 @@ impl DeviceState {
             Op::LockCommand(lock) => self.lock_command(lock, out),
             Op::SettleCommand(settle) => self.settle_command(settle, out),
             Op::NoteDelivery(note) => self.note_delivery(note, out),
-            Op::PurgeCommands(purge) => self.purge_commands(&purge.key, out),
+            Op::PurgeCommands(purge) => self.purge_commands(purge, out),
             Op::ExpireCommands(expire) => self.expire_commands(&expire.keys, out),
             Op::LockFeedback(lock) => self.lock_feedback(lock, out),
             Op::SettleFeedback(settle) => self.settle_feedback(settle, out),

@@ -410,6 +410,9 @@ pub struct PurgeCommands {
     /// The identity.
     #[prost(message, required, tag = "1")]
     pub key: DeviceKey,
+    /// Purges only the message with this sequence number.
+    #[prost(uint64, optional, tag = "2")]
+    pub sequence: Option<u64>,
 }
 
 /// Ends the expired messages in these queues.
@@ -595,6 +598,7 @@ impl Op {
             Op::CloseSession(close) if close.reason != 0 => Feature::DeviceActivity.level(),
             Op::CloseSession(close) if close.fence => Feature::SessionFences.level(),
             Op::CloseSession(close) if close.expiry_secs.is_some() => 2,
+            Op::PurgeCommands(purge) if purge.sequence.is_some() => Feature::CommandWithdrawal.level(),
             Op::NoteActivity(_) => Feature::DeviceActivity.level(),
             Op::NoteDelivery(_) => Feature::DeliveryCounts.level(),
             Op::Depart(_) | Op::Arrive(_) => Feature::DeviceMoves.level(),

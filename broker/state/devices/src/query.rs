@@ -112,6 +112,16 @@ impl<'a> DeviceQuery<'a> {
         now_ms: u64,
         limit: usize,
     ) -> Result<Vec<CommandRow>, StateError> {
+        self.commands_where(key, after, limit, |row| !is_locked(row, now_ms) && row.expires_ms > now_ms)
+    }
+
+    pub(crate) fn commands_where(
+        &self,
+        key: &DeviceKey,
+        after: u64,
+        limit: usize,
+        is_wanted: impl Fn(&CommandRow) -> bool,
+    ) -> Result<Vec<CommandRow>, StateError> {
         let from = key.numbered(after.saturating_add(1).max(self.first_own_command(key)?));
         let prefix = key.numbered_prefix();
         // Some messages may be locked or expired.
@@ -123,7 +133,7 @@ impl<'a> DeviceQuery<'a> {
                 break;
             }
             let row: CommandRow = decode(KeyKind::Command, &row)?;
-            if !is_locked(&row, now_ms) && row.expires_ms > now_ms {
+            if is_wanted(&row) {
                 commands.push(row);
             }
         }

@@ -106,6 +106,11 @@ pub struct Ask {
     pub limit: u32,
 }
 
+impl Ask {
+    /// As the limit of [`Request::Commands`], this asks for a page that includes the locked messages.
+    pub const WITH_LOCKED: u32 = u32::MAX;
+}
+
 /// Opens a session.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Connect {

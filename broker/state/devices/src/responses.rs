@@ -202,7 +202,11 @@ impl Answers<'_> {
 
     fn commands(&self, ask: &Ask) -> Result<DeviceAnswer, StateError> {
         let limit = (ask.limit as usize).clamp(1, level_limits::QUEUE_MAX as usize);
-        let commands = self.query.commands(&ask.key, ask.after, self.now_ms, limit)?;
+        let commands = if ask.limit == Ask::WITH_LOCKED {
+            self.query.commands_where(&ask.key, ask.after, limit, |_| true)?
+        } else {
+            self.query.commands(&ask.key, ask.after, self.now_ms, limit)?
+        };
         Ok(DeviceAnswer { commands, ..DeviceAnswer::default() })
     }
 

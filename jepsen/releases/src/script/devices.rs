@@ -287,7 +287,7 @@ async fn commands(script: &mut Script<'_>) {
         script.device(send("d1", command(AckMode::Full, "", 0)), true).await;
     }
     script.device(send("d1", command(AckMode::Full, "", 0)), false).await;
-    script.device(Op::PurgeCommands(PurgeCommands { key: key("d1") }), true).await;
+    script.device(Op::PurgeCommands(PurgeCommands { key: key("d1"), sequence: None }), true).await;
     for name in ["d0", "d1", "d2"] {
         script.device(send(name, command(AckMode::Full, "waits", 0)), true).await;
     }
@@ -303,7 +303,7 @@ async fn commands(script: &mut Script<'_>) {
     script.device(settle("g", Settle::Complete), true).await;
     script.device(settle("g", Settle::Complete), false).await;
     script.device(send("d1", command(AckMode::Full, "purged", 0)), true).await;
-    script.device(Op::PurgeCommands(PurgeCommands { key: key("d1") }), true).await;
+    script.device(Op::PurgeCommands(PurgeCommands { key: key("d1"), sequence: None }), true).await;
 }
 
 async fn uploads_and_documents(script: &mut Script<'_>) {

@@ -197,7 +197,7 @@ async fn settling_second() {
     let (third, _, payload) = client.delivery(commands).await;
     assert_eq!(body(&payload), "two");
     // It was purged meanwhile.
-    let purge = fleetline_devices::PurgeCommands { key: DeviceKey::device("a") };
+    let purge = fleetline_devices::PurgeCommands { key: DeviceKey::device("a"), sequence: None };
     world.hub.apply_to(&DeviceKey::device("a"), fleetline_devices::Op::PurgeCommands(purge));
     client.dispose(third, false, DeliveryState::Accepted).await;
     assert_eq!(client.settled_by_server(third).await, "com.microsoft:message-lock-lost");
@@ -379,7 +379,7 @@ async fn unsettled_commands_do_not_block_later_commands() {
         assert_eq!(body(&payload), number.to_string());
         ids.push(id);
         if number % 50 == 0 {
-            let purge = fleetline_devices::PurgeCommands { key: key.clone() };
+            let purge = fleetline_devices::PurgeCommands { key: key.clone(), sequence: None };
             world.hub.apply_to(&key, fleetline_devices::Op::PurgeCommands(purge));
         }
     }

@@ -21,7 +21,7 @@ use crate::reply::{self, Answer};
 pub(super) async fn purge(call: &Call) -> Answer {
     let key = call.identity();
     let partition = call.gateway().partition_of(&key.device);
-    let op = Op::PurgeCommands(PurgeCommands { key: key.clone() });
+    let op = Op::PurgeCommands(PurgeCommands { key: key.clone(), sequence: None });
     let reply = call.hub().change(partition, op).await?;
     let module_id = key.is_module().then_some(key.module);
     reply::json(&PurgeMessageQueueResult {

@@ -191,7 +191,7 @@ async fn unacknowledged_commands_do_not_block_later_commands() {
         world.command("a", body.as_bytes());
         assert_eq!(bodies(&arrived(&mut client).await), [body.as_str()]);
         if number % 50 == 0 {
-            world.hub.apply_to(&key, Op::PurgeCommands(PurgeCommands { key: key.clone() }));
+            world.hub.apply_to(&key, Op::PurgeCommands(PurgeCommands { key: key.clone(), sequence: None }));
         }
     }
 }
@@ -206,7 +206,7 @@ async fn an_acknowledgement_for_an_earlier_connection_completes_no_other_command
     let old = arrived(&mut client).await;
     drop(client);
     settle().await;
-    world.hub.apply_to(&key, Op::PurgeCommands(PurgeCommands { key: key.clone() }));
+    world.hub.apply_to(&key, Op::PurgeCommands(PurgeCommands { key: key.clone(), sequence: None }));
     world.command("a", b"new");
     let mut client = world.connect("a").await;
     assert_eq!(bodies(&arrived(&mut client).await), ["new"]);

@@ -187,10 +187,10 @@ async fn the_commands_for_an_absent_device_are_resent_without_the_function() {
         let effects = || (hub.rig.workers.calls(), hub.rig.world.records_from("functionOutput").len());
         let before = effects();
         let key = DeviceKey::device(&hub.valve);
-        hub.rig
-            .world
-            .hub
-            .apply_to(&key, Op::PurgeCommands(fleetline_devices::PurgeCommands { key: key.clone() }));
+        hub.rig.world.hub.apply_to(
+            &key,
+            Op::PurgeCommands(fleetline_devices::PurgeCommands { key: key.clone(), sequence: None }),
+        );
         hub.resend().await;
         hub.until_no_letters().await;
         assert_eq!((hub.queued(), effects()), (texts(50..55), before));

@@ -17,7 +17,9 @@ use serde_json::json;
 
 use super::Applied;
 use super::events::EventKind;
-use crate::command::{DeviceReply, LockCommand, NoteDelivery, SendCommand, Settle, SettleCommand};
+use crate::command::{
+    DeviceReply, LockCommand, NoteDelivery, PurgeCommands, SendCommand, Settle, SettleCommand,
+};
 use crate::effect::{Discard, Effect, Wake};
 use crate::error::DeviceError;
 use crate::rows::{CommandRow, DeviceKey, Outcome, QueueRow};
@@ -319,14 +321,33 @@ impl DeviceState {
         self.wake_for_commands(key)
     }
 
-    pub(super) fn purge_commands(&mut self, key: &DeviceKey, out: &mut StateBatch) -> Applied {
+    pub(super) fn purge_commands(&mut self, purge: &PurgeCommands, out: &mut StateBatch) -> Applied {
+        let key = &purge.key;
         self.existing(key)?;
-        let rows = self.commands_of(key)?;
+        let mut rows = self.commands_of(key)?;
+        rows.retain(|row| purge.sequence.is_none_or(|sequence| sequence == row.sequence));
         for row in &rows {
             self.end_command(key, row, Outcome::Purged, out)?;
         }
         self.queue_changed(key, out)?;
         Ok(DeviceReply { number: rows.len() as u64, ..DeviceReply::default() })
+    }
+
+    /// Gives the messages of an identity that is about to be deleted their outcome. The caller deletes the queue.
+    pub(super) fn purge_before_deletion(
+        &mut self,
+        key: &DeviceKey,
+        out: &mut StateBatch,
+    ) -> Result<(), StateError> {
+        if !Feature::CommandWithdrawal.is_enabled_at(self.level) {
+            return Ok(());
+        }
+        // Earlier messages were sent to a deleted identity of the same name.
+        let first_own = self.device(key)?.and_then(|row| row.created_at()).unwrap_or(0);
+        for row in self.commands_of(key)?.iter().filter(|row| row.sequence >= first_own) {
+            self.end_command(key, row, Outcome::Purged, out)?;
+        }
+        Ok(())
     }
 
     pub(super) fn expire_commands(&mut self, keys: &[DeviceKey], out: &mut StateBatch) -> Applied {

@@ -54,8 +54,8 @@ impl DeviceState {
         Ok(())
     }
 
-    /// Deletes the feedback on an identity's commands. An entry that deletes many identities reads all feedback
-    /// once.
+    /// Deletes the feedback on an identity's commands, as a deletion does below feature level 6. An entry that deletes many
+    /// identities reads all feedback once.
     pub(super) fn delete_feedback(
         &mut self,
         key: &DeviceKey,

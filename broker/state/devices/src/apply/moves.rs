@@ -14,7 +14,7 @@ use fleetline_types::Feature;
 use serde_json::Value;
 
 use super::Applied;
-use super::registry::{EDGE_MODULES, check_ids};
+use super::registry::{EDGE_MODULES, WaitingMessages, check_ids};
 use super::twins::refused;
 use crate::command::moves::{MESSAGES_FORBIDDEN, MovedTwin, copy_conflict, moving_error, tickets_prefix};
 use crate::command::{
@@ -49,7 +49,8 @@ impl DeviceState {
             };
             match checked {
                 Ok(()) => {
-                    self.delete_device(&DeleteDevice { key: key.clone(), condition: Condition::any() }, out)?;
+                    let delete = DeleteDevice { key: key.clone(), condition: Condition::any() };
+                    self.remove_device(&delete, WaitingMessages::Moved, out)?;
                 }
                 Err(refusal) => (parcel.identities, parcel.refusal) = (Vec::new(), refusal),
             }

@@ -22,6 +22,14 @@ use crate::state::{DeviceState, Fail, missing};
 /// Modules that every edge device has from the start.
 pub const EDGE_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
 
+/// The fate of the cloud-to-device messages of an identity that is removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WaitingMessages {
+    Purged,
+    /// They move with their device, and get their only outcome in its new hub.
+    Moved,
+}
+
 impl DeviceState {
     pub(super) fn put_device(&mut self, put: &PutDevice, out: &mut StateBatch) -> Applied {
         self.put_device_with(put, None, out)
@@ -244,6 +252,15 @@ impl DeviceState {
     }
 
     pub(super) fn delete_device(&mut self, delete: &DeleteDevice, out: &mut StateBatch) -> Applied {
+        self.remove_device(delete, WaitingMessages::Purged, out)
+    }
+
+    pub(super) fn remove_device(
+        &mut self,
+        delete: &DeleteDevice,
+        messages: WaitingMessages,
+        out: &mut StateBatch,
+    ) -> Applied {
         let key = &delete.key;
         let row = self.existing(key)?;
         if is_hub_module(key) {
@@ -265,10 +282,12 @@ impl DeviceState {
         // Fence before deleting the rows, because the fence ends only the sessions that it finds.
         self.fence(key, true, out)?;
         let modules = if key.is_module() { Vec::new() } else { self.modules_of(&key.device)? };
-        for module in &modules {
-            self.delete_rows(module, out)?;
+        for identity in modules.iter().chain([key]) {
+            if messages == WaitingMessages::Purged {
+                self.purge_before_deletion(identity, out)?;
+            }
+            self.delete_rows(identity, out)?;
         }
-        self.delete_rows(key, out)?;
         if !key.is_module() {
             self.change_head(|head| {
                 head.devices = head.devices.saturating_sub(1);
@@ -305,7 +324,7 @@ impl DeviceState {
         for (row_key, _) in self.scan::<UploadRow>(KeyKind::Upload, &key.numbered_prefix(), usize::MAX)? {
             self.delete(out, KeyKind::Upload, row_key);
         }
-        if self.head.feedback > 0 {
+        if self.head.feedback > 0 && !Feature::CommandWithdrawal.is_enabled_at(self.level) {
             self.delete_feedback(key, out)?;
         }
         Ok(())

@@ -112,7 +112,7 @@ fn each_outcome_is_one_event() {
         }
     }
     hub.ok(send(&d(), command("d")));
-    hub.ok(Op::PurgeCommands(PurgeCommands { key: d() }));
+    hub.ok(Op::PurgeCommands(PurgeCommands { key: d(), sequence: None }));
     hub.ok(send(&d(), command("e")));
     hub.now += COMMAND_TTL_MS;
     hub.ok(Op::ExpireCommands(ExpireCommands { keys: vec![d()] }));
@@ -335,7 +335,7 @@ fn an_expired_message_ends_when_its_lock_expires() {
 #[test]
 fn a_purge_ends_all_messages() {
     let mut hub = Hub::with(&["d"]);
-    let purge = |key| Op::PurgeCommands(PurgeCommands { key });
+    let purge = |key| Op::PurgeCommands(PurgeCommands { key, sequence: None });
     hub.refused(purge(DeviceKey::device("x")), ErrorCode::DeviceNotFound);
     assert_eq!(hub.ok(purge(d())).number, 0);
     for text in ["a", "b", "c"] {
@@ -347,6 +347,47 @@ fn a_purge_ends_all_messages() {
     hub.refused(settle(&d(), auth, "t", Settle::Complete), ErrorCode::DeviceMessageLockLost);
     let ended: Vec<_> = outcomes(&mut hub).into_iter().map(|(_, outcome)| outcome).collect();
     assert_eq!(ended, [Outcome::Purged; 3]);
+}
+
+#[test]
+fn a_withdrawal_ends_one_message_and_needs_level_6() {
+    let mut hub = at_level(Feature::WaitingWork.level());
+    let sent = ["a", "b", "c"].map(|id| hub.ok(send(&d(), command(id))).command.unwrap().sequence);
+    let withdraw = || Op::PurgeCommands(PurgeCommands { key: d(), sequence: Some(sent[1]) });
+    hub.refused(withdraw(), ErrorCode::ArgumentInvalid);
+    hub.state.set_level(Feature::CommandWithdrawal.level());
+    assert_eq!([hub.ok(withdraw()).number, hub.ok(withdraw()).number], [1, 0]);
+    assert_eq!(waiting(&hub), ["a", "c"]);
+    assert_eq!(outcomes(&mut hub), [("b".to_owned(), Outcome::Purged)]);
+    check_head(&hub.store);
+}
+
+/// The feedback on an earlier message stays too. Release 0.5.0 deletes both without a trace, and replicas must agree with it.
+#[test]
+fn deleting_a_device_purges_its_messages_and_those_of_its_modules_from_level_6() {
+    for (level, expected) in [(5, &[][..]), (6, &["earlier", "module", "device"][..])] {
+        let mut hub = at_level(level);
+        let module = DeviceKey::module("d", "m");
+        hub.ok(put(module.clone(), Condition::absent()));
+        hub.ok(send(&d(), command("earlier")));
+        hub.ok(Op::PurgeCommands(PurgeCommands { key: d(), sequence: None }));
+        hub.ok(send(&d(), command("device")));
+        hub.ok(send(&module, command("module")));
+        hub.events();
+        hub.ok(Op::bulk([Op::DeleteDevice(DeleteDevice { key: d(), condition: Condition::any() })]));
+        let events: Vec<_> =
+            hub.events().iter().map(|event| json(&event.body)["messageId"].clone()).collect();
+        let ended: Vec<&str> = events.iter().filter_map(|id| id.as_str()).collect();
+        assert_eq!(ended, expected.get(1..).unwrap_or_default());
+        check_head(&hub.store);
+        let feedback = hub.ok(Op::LockFeedback(LockFeedback { token: "f".into(), lock_ms: 1000 })).feedback;
+        assert!(
+            feedback.iter().all(|row| row.outcome == Outcome::Purged as i32 && !row.generation.is_empty())
+        );
+        let mut ids: Vec<&str> = feedback.iter().map(|row| row.message_id.as_str()).collect();
+        ids.sort_by_key(|id| expected.iter().position(|other| other == id));
+        assert_eq!(ids, expected);
+    }
 }
 
 /// Only a connected device is notified.
@@ -394,7 +435,7 @@ fn lose_a_change(hub: &mut Hub) {
 fn a_recovery_settles_nothing_in_place_of_a_lost_message() {
     let mut hub = Hub::with(&["d"]);
     hub.ok(send(&d(), command("purged")));
-    hub.ok(Op::PurgeCommands(PurgeCommands { key: d() }));
+    hub.ok(Op::PurgeCommands(PurgeCommands { key: d(), sequence: None }));
     lose_a_change(&mut hub);
     hub.ok(send(&d(), command("unseen")));
     locked(&mut hub, "t");
@@ -419,7 +460,10 @@ fn a_recovery_keeps_the_messages_for_which_a_lost_change_made_room() {
     hub.apply(settle(&d(), auth, "t", Settle::Complete));
     hub.ok(send(&d(), command("a")));
     check_head(&hub.store);
-    assert_eq!(hub.ok(Op::PurgeCommands(PurgeCommands { key: d() })).number, u64::from(2 * QUEUE_MAX + 1));
+    assert_eq!(
+        hub.ok(Op::PurgeCommands(PurgeCommands { key: d(), sequence: None })).number,
+        u64::from(2 * QUEUE_MAX + 1)
+    );
 }
 
 /// Release 0.3.0 sees only the front of a queue that a recovery has left too long.
@@ -431,7 +475,10 @@ fn a_long_queue_is_seen_completely_only_from_level_4() {
         (0..=QUEUE_MAX).for_each(|_| drop(hub.ok(send(&d(), command("a")))));
         hub.state = load(&hub.store);
         hub.state.set_level(level);
-        assert_eq!(hub.ok(Op::PurgeCommands(PurgeCommands { key: d() })).number, u64::from(seen));
+        assert_eq!(
+            hub.ok(Op::PurgeCommands(PurgeCommands { key: d(), sequence: None })).number,
+            u64::from(seen)
+        );
     }
 }
 

@@ -132,7 +132,7 @@ fn a_full_feedback_queue_drops_its_oldest_records() {
     hub.ok(put(d(), Condition::absent()));
     let item = |op| BulkItem { op: Some(op) };
     let mut ops: Vec<_> = (0..4).map(|n| item(send(&d(), command(&format!("new{n}"))))).collect();
-    ops.push(item(Op::PurgeCommands(PurgeCommands { key: d() })));
+    ops.push(item(Op::PurgeCommands(PurgeCommands { key: d(), sequence: None })));
     hub.ok(Op::Bulk(Bulk { ops }));
     assert_eq!(hub.discards, vec![Discard::FeedbackDropped { reason: "full", records: 1 }; 4]);
     assert_eq!(hub.state.head().feedback, FEEDBACK_MAX);

@@ -195,7 +195,7 @@ pub(crate) fn resolve(hub: &mut Hub, step: &Step) -> Op {
             let sequence = all.get(usize::from(a) % 4).map_or(u64::from(a), |row| row.sequence);
             settle_in_session(&key, epoch(hub, &key, b), sequence, settlement(a / 4))
         }
-        Purge => Op::PurgeCommands(PurgeCommands { key }),
+        Purge => Op::PurgeCommands(PurgeCommands { key, sequence: None }),
         Expire => Op::ExpireCommands(ExpireCommands { keys: (3..8).map(target_key).collect() }),
         LockFeedback => Op::LockFeedback(fleetline_devices::LockFeedback {
             token: format!("f{}", hub.index),
