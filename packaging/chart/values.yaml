@@ -103,6 +103,7 @@ service:
   ports: { mqtt: 8883, https: 443, amqp: 5671, kafka: 9093 }
 
 storage:
+  # By default, records are kept for 90 days in at most half of this size. A full backup can be as large as those records.
   size: 20Gi # To raise it later, follow docs/deploy/kubernetes.md#enlarge-the-volumes.
   className: "" # If empty, the default class. Local disks are fastest, because each write waits for a sync.
 
