@@ -7,6 +7,7 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use data_encoding::HEXLOWER;
 use fleetline_client::Admin;
@@ -59,7 +60,7 @@ pub struct CreateClientArgs {
     #[arg(long, conflicts_with = "admin")]
     pub produce: bool,
     /// Restrict the client to this consumer group.
-    #[arg(long, value_name = "GROUP", requires = "read")]
+    #[arg(long, value_name = "GROUP", requires = "read", value_parser = NonEmptyStringValueParser::new())]
     pub group: Option<String>,
     /// Grant administrator access.
     #[arg(long)]
@@ -245,4 +246,18 @@ async fn list(admin: &Admin, json: bool, wide: bool) -> Result<(), CliError> {
         "certificates from `fleetline cluster context` or your own PKI are not listed, because the hub hasn't issued them"
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An unset shell variable must not give the client all groups.
+    #[test]
+    fn an_empty_group_is_refused() {
+        let command = CreateClientArgs::augment_args(clap::Command::new("create"));
+        let parse =
+            |group| command.clone().try_get_matches_from(["create", "billing", "--read", "--group", group]);
+        assert!(parse("billing").is_ok() && parse("").is_err());
+    }
 }
