@@ -3,7 +3,7 @@
 //! Each HTTP route, AMQP link, MQTT device login and native call names one [`Action`].
 //! [`authorize`](crate::authorize) decides it.
 
-use crate::policy::Right::{self, DeviceConnect, RegistryRead, RegistryWrite, ServiceConnect};
+use crate::policy::Right::{self, DeviceConnect, Manage, RegistryRead, RegistryWrite, ServiceConnect};
 
 /// One way in which a policy or an OIDC role can allow an action. The policy needs all parts of the rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,25 +78,31 @@ actions! {
     ReceiveFileNotifications: "receive file notifications", [ServiceConnect] ["fileUpload/notifications/action"];
 
     ReadEvents: "read telemetry", [ServiceConnect] ["events/read"];
+    ReadRoutedTwins: "read the twins in the events that a route copies to a stream",
+        [ServiceConnect] ["events/read", "twins/read"];
     SendEvents: "send events", [ServiceConnect] ["events/send/action"];
     DescribeEventHubs: "describe event hubs",
         [ServiceConnect] ["events/read"] or [ServiceConnect] ["events/send/action"];
-    WriteConsumerGroups: "change consumer groups", [RegistryWrite, ServiceConnect] ["consumerGroups/write"];
+    WriteConsumerGroups: "change consumer groups", [Manage] ["consumerGroups/write"];
+    WriteKafkaGroups: "join, reset and delete the Kafka groups of other policies",
+        [ServiceConnect] ["consumerGroups/write", "events/read"];
 
     ReadRegistryStatistics: "read registry statistics", [RegistryRead] ["statistics/read"];
     ReadServiceStatistics: "read service statistics", [ServiceConnect] ["statistics/read"];
     ReadStatus: "see the hub's status",
         [RegistryRead] ["statistics/read"] or [ServiceConnect] ["statistics/read"];
-    ReadSettings: "read hub settings", [RegistryWrite, ServiceConnect] ["settings/read"];
-    WriteSettings: "change hub settings", [RegistryWrite, ServiceConnect] ["settings/write"];
+    ReadSettings: "read hub settings", [Manage] ["settings/read"];
+    WriteSettings: "change hub settings", [Manage] ["settings/write"];
+    // Needed in addition for the setting `policies`. An OIDC caller has it only through a role.
+    AccessPolicies: "access the policies with their keys", [Manage] ["settings/read"] or [Manage] ["settings/write"];
     // An export can contain the secrets of MQTT clients and apps, which only their writers may read.
-    ExportHub: "export the hub's description", [RegistryWrite, ServiceConnect]
+    ExportHub: "export the hub's description", [Manage]
         ["settings/read", "devices/read", "twins/read", "events/read", "statistics/read", "enrollments/read",
          "configurations/read", "mqtt/read", "mqtt/write", "functions/write", "workflows/write", "workflows/content/read"];
-    ReadAuditLog: "read the audit log", [RegistryWrite, ServiceConnect] ["settings/read"] or [] ["audit/read"];
+    ReadAuditLog: "read the audit log", [Manage] ["settings/read"] or [] ["audit/read"];
 
-    ReadFunctions: "see function apps", [RegistryRead, ServiceConnect] ["functions/read"];
-    WriteFunctions: "manage function apps", [RegistryWrite, ServiceConnect] ["functions/write"];
+    ReadFunctions: "see function apps", [RegistryRead, ServiceConnect] ["functions/read"] or [Manage] ["functions/read"];
+    WriteFunctions: "manage function apps", [Manage] ["functions/write"];
 
     ReadMqtt: "see MQTT clients and topics", [RegistryRead] ["mqtt/read"];
     WriteMqtt: "manage MQTT clients and topics", [RegistryWrite] ["mqtt/write"];
@@ -129,24 +135,24 @@ actions! {
 
     // Changing the routes themselves is a change of the setting `routing`.
     ReadRoutes: "see routes and the health of their endpoints", [ServiceConnect] ["routes/read"];
-    WriteRoutes: "control endpoints and their dead letters", [RegistryWrite, ServiceConnect] ["routes/write"];
+    WriteRoutes: "control endpoints and their dead letters", [Manage] ["routes/write"];
     ReadDeadLetters: "read dead letters", [ServiceConnect] ["routes/read", "events/read"];
     // A tested route can select any part of a message or of its sender's twin.
     TestRoutes: "test routes on stored messages", [ServiceConnect] ["routes/read", "events/read", "twins/read"];
     ReadStreams: "see named streams",
         [ServiceConnect] ["events/read"] or [ServiceConnect] ["events/send/action"] or [ServiceConnect] ["statistics/read"];
-    WriteStreams: "create, change and delete named streams", [RegistryWrite, ServiceConnect] ["streams/write"];
+    WriteStreams: "create, change and delete named streams", [Manage] ["streams/write"];
 
     // Each response is the alarm, which has values of messages. Changing the rules is a change of the setting `alarm-rules`.
     OperateAlarms: "raise, acknowledge and clear alarms", [ServiceConnect] ["alarms/operate", "events/read"];
 
-    ReadWorkflows: "see workflows and their runs", [RegistryRead, ServiceConnect] ["workflows/read"];
+    ReadWorkflows: "see workflows and their runs", [RegistryRead, ServiceConnect] ["workflows/read"] or [Manage] ["workflows/read"];
     // The data of a run can hold any message or twin.
     ReadWorkflowContent: "read workflow definitions and the data of runs",
         [RegistryRead, ServiceConnect] ["workflows/content/read", "events/read", "twins/read"];
-    OperateWorkflows: "start and stop workflows and their runs", [RegistryWrite, ServiceConnect] ["workflows/operate"];
+    OperateWorkflows: "start and stop workflows and their runs", [Manage] ["workflows/operate"];
     // A workflow can do what a function can do, so a policy that excludes functions also excludes workflows.
-    WriteWorkflows: "manage workflow apps", [RegistryWrite, ServiceConnect] ["workflows/write", "functions/write"];
+    WriteWorkflows: "manage workflow apps", [Manage] ["workflows/write", "functions/write"];
 
     CallUnsupported: "call an unsupported Azure IoT Hub API",
         [RegistryRead] ["unsupported"] or [ServiceConnect] ["unsupported"];
@@ -185,7 +191,10 @@ impl Action {
     /// Whether any request performs this for single named streams.
     pub const fn applies_to_streams(self) -> bool {
         use Action::*;
-        matches!(self, ReadEvents | SendEvents | DescribeEventHubs | ReadStreams | WriteStreams)
+        matches!(
+            self,
+            ReadEvents | ReadRoutedTwins | SendEvents | DescribeEventHubs | ReadStreams | WriteStreams
+        )
     }
 
     /// Whether a response can contain the keys that the hub settings hold.

@@ -12,12 +12,9 @@ use crate::policy::covers;
 pub struct DeviceAuthority {
     /// The CA certificate in PEM format.
     pub pem: String,
-    /// Read-only: whether possession of the CA's key was proved.
-    #[serde(default)]
-    pub verified: bool,
-    /// Read-only: the code that the verification certificate must contain.
-    #[serde(default)]
-    pub code: String,
+    /// The CA admits no device.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub inactive: bool,
     /// Restricts the CA to these device IDs, or prefixes that end in `*`. If empty, it covers all devices.
     #[serde(default)]
     pub devices: Vec<String>,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::networks::is_in;
 
-/// An IP rule. The first matching rule decides. An address that matches no rule is allowed.
+/// An IP rule. The first matching rule decides. If any rule allows, an address that matches no rule is denied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct IpRule {
@@ -32,9 +32,6 @@ pub struct Access {
     /// Function apps whose pages can share an origin with the console. The pages of other apps are sandboxed under the
     /// hub's own host names.
     pub trusted_apps: Vec<String>,
-    /// Refuses a change that empties the `devices` or `actions` of a policy or a CA.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub refuse_empty_lists: bool,
 }
 
 impl Access {
@@ -48,19 +45,36 @@ impl Access {
     pub fn admits(&self, address: IpAddr) -> bool {
         // An invalid mask or an unknown client fails closed: it matches in a deny rule, and not in an allow rule.
         let matches = |rule: &&IpRule| mask_contains(&rule.mask, address).unwrap_or(!rule.allow);
-        self.ip_rules.iter().find(matches).is_none_or(|rule| rule.allow)
+        self.decide(matches)
+    }
+
+    /// Whether the IP rules allow a range, apart from the smaller ranges inside it that have their own rules.
+    pub fn admits_range(&self, mask: &str) -> bool {
+        let Some(range) = parse_mask(mask) else { return false };
+        self.decide(|rule| parse_mask(&rule.mask).is_some_and(|outer| outer.contains(&range)))
+    }
+
+    fn decide(&self, matches: impl FnMut(&&IpRule) -> bool) -> bool {
+        match self.ip_rules.iter().find(matches) {
+            Some(rule) => rule.allow,
+            None => !self.ip_rules.iter().any(|rule| rule.allow),
+        }
     }
 }
 
 /// Whether a CIDR range or a single address contains `address`. Returns `None` for an invalid mask, and for an unknown
 /// client (`0.0.0.0`) unless the mask contains that address.
 pub fn mask_contains(mask: &str, address: IpAddr) -> Option<bool> {
+    let is_inside = is_in(parse_mask(mask)?, address);
+    (is_inside || !address.is_unspecified()).then_some(is_inside)
+}
+
+fn parse_mask(mask: &str) -> Option<IpNet> {
     let (network, bits) = mask.split_once('/').unwrap_or((mask, "128"));
     let network: IpAddr = network.parse().ok()?;
     // A stored prefix that is longer than its address means that single address.
     let bits = bits.parse::<u32>().ok()?.min(IpNet::from(network).max_prefix_len().into());
-    let is_inside = is_in(IpNet::new(network, u8::try_from(bits).ok()?).ok()?, address);
-    (is_inside || !address.is_unspecified()).then_some(is_inside)
+    IpNet::new(network, u8::try_from(bits).ok()?).ok()
 }
 
 #[cfg(test)]
@@ -76,7 +90,11 @@ mod tests {
     #[test]
     fn address_rules() {
         type Rules = &'static [(&'static str, bool)];
-        let rows: [(Rules, &str, bool); 16] = [
+        let rows: [(Rules, &str, bool); 20] = [
+            (&[("10.0.0.0/8", true)], "10.1.2.3", true),
+            (&[("10.0.0.0/8", true)], "11.1.2.3", false),
+            (&[("10.0.0.0/8", true), ("0.0.0.0/0", false)], "fd12::1", false),
+            (&[("10.1.0.0/16", true), ("10.0.0.0/8", false), ("0.0.0.0/0", true)], "11.1.2.3", true),
             (&[], "0.0.0.0", true),
             (&[("10.0.0.0/8", false)], "0.0.0.0", false),
             (&[("10.0.0.0/8", true), ("0.0.0.0/0", false)], "0.0.0.0", false),

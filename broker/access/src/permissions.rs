@@ -34,17 +34,7 @@ impl Effective {
     fn new(source: Source<'_>) -> Effective {
         let allowed = source.allowed(source.own_resource());
         let actions = source.names(&allowed);
-        // Consumers keep these abilities unless their policy excludes the action.
-        let implied = [
-            ("twins/read", true, "read the twins in the events that a route copies to a stream"),
-            ("consumerGroups/write", source.policy.streams.is_empty(), "reset and delete any Kafka group"),
-        ];
-        let is_consumer = allowed.contains(&Action::ReadEvents) && source.policy.devices.is_empty();
-        let implied = implied.into_iter().filter_map(|(name, applies, operation)| {
-            (is_consumer && applies && !actions.contains(name) && !source.policy.excludes(name))
-                .then_some(operation)
-        });
-        let operations = allowed.iter().copied().map(Action::description).chain(implied).collect();
+        let operations = allowed.iter().copied().map(Action::description).collect();
         Effective {
             source: source.to_string(),
             devices: source.policy.devices.clone(),
@@ -168,6 +158,9 @@ impl Source<'_> {
         };
         match action.rules().iter().map(lacking).filter(|parts| !parts.is_empty()).min_by_key(Vec::len) {
             Some(parts) => format!("the {self} lacks {}", parts.join(" and ")),
+            None if action == Action::AccessPolicies => {
+                "only the role owner gets the keys of policies".to_owned()
+            }
             None => format!("no policy or role may {}", action.description()),
         }
     }
@@ -222,7 +215,7 @@ mod tests {
         assert_eq!(listed(&settings), ["events/read", "twins/read"]);
         settings.policies.get_mut("service").unwrap().devices.clear();
         settings.policies.get_mut("service").unwrap().streams = vec!["orders".into()];
-        assert_eq!(listed(&settings), ["events/read", "streams/write"]);
+        assert_eq!(listed(&settings), ["events/read", "streams/write", "twins/read"]);
     }
 
     #[test]
@@ -236,6 +229,10 @@ mod tests {
             mapped.map(|found| format!("{}: {}", found.source, found.claims.join(", "))).collect::<Vec<_>>(),
             ["policy service: people.support", "role reader: people.a, people.b"]
         );
+        let in_kafka =
+            |found: &&Effective| found.operations.iter().any(|operation| operation.contains("Kafka"));
+        let sources = all.iter().filter(in_kafka).map(|found| found.source.as_str());
+        assert_eq!(sources.collect::<Vec<_>>(), ["policy iothubowner", "policy service"]);
         assert!(!serde_json::to_string(&all).unwrap().contains("a2V5"));
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use fleetline_iothub::sas::{SasKey, SasToken};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// A permission of a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -19,6 +19,8 @@ pub enum Right {
     ServiceConnect,
     /// Act as a device.
     DeviceConnect,
+    /// Read all keys, and change settings, functions, workflows, streams and consumer groups.
+    Manage,
 }
 
 impl Right {
@@ -29,6 +31,7 @@ impl Right {
             Right::RegistryWrite => "registryWrite",
             Right::ServiceConnect => "serviceConnect",
             Right::DeviceConnect => "deviceConnect",
+            Right::Manage => "manage",
         }
     }
 }
@@ -36,7 +39,10 @@ impl Right {
 /// The auditor's action. It needs no permission, so a policy has it only if it lists it.
 pub(crate) const READ_AUDIT_LOG: &str = "audit/read";
 
-/// A shared access policy.
+/// The item of a stored list that stands for all devices or actions.
+const ALL: &str = "*";
+
+/// A shared access policy. A list that is only `*` in the setting is empty here. The setting itself has no empty list.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Policy {
@@ -47,12 +53,12 @@ pub struct Policy {
     /// Like the primary key.
     pub secondary_key: String,
     /// Restricts the policy to these device IDs, or prefixes that end in `*`. If empty, it covers all devices.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "limits", skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<String>,
     /// Restricts the policy to these Azure IoT Hub actions, such as `twins/read` or `directMethods/invoke/action`. A
-    /// leading `!` excludes an action: `!functions/write` forbids deploying functions. If empty, all actions that its
-    /// permissions cover are allowed.
-    #[serde(default)]
+    /// leading `!` excludes an action. With `*`, or without a granted action, all other actions that its permissions cover
+    /// are allowed.
+    #[serde(default, deserialize_with = "limits", skip_serializing_if = "Vec::is_empty")]
     pub actions: Vec<String>,
     /// Restricts the policy to these named streams, or prefixes that end in `*`. It then covers nothing else.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -61,7 +67,17 @@ pub struct Policy {
 
 fleetline_types::debug_without_secrets!(Policy { rights, devices, actions, streams });
 
+fn limits<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    let items = Vec::<String>::deserialize(deserializer)?;
+    Ok(if items == [ALL] { Vec::new() } else { items })
+}
+
 impl Policy {
+    /// Whether the policy may change the hub's settings, and so can give itself any other permission.
+    pub fn is_administrator(&self) -> bool {
+        self.allows(Right::Manage) && self.devices.is_empty() && self.covers_action("settings/write")
+    }
+
     /// Whether the policy has a permission. Writing identities includes reading them.
     pub fn allows(&self, right: Right) -> bool {
         let writes = self.rights.contains(&Right::RegistryWrite);
@@ -86,7 +102,7 @@ impl Policy {
 
     /// Whether the policy has only the actions that it lists.
     pub(crate) fn lists_actions(&self) -> bool {
-        self.actions.iter().any(|name| !name.starts_with('!'))
+        !self.actions.iter().any(|name| name == ALL) && self.actions.iter().any(|name| !name.starts_with('!'))
     }
 
     /// Whether the token is signed with one of its keys.
@@ -122,8 +138,8 @@ pub(crate) fn lists_stream(patterns: &[String], stream: &str) -> bool {
 
 /// The policies that every new hub has, with these keys (primary and secondary each).
 pub fn default_policies(mut key: impl FnMut() -> String) -> BTreeMap<String, Policy> {
-    use Right::{DeviceConnect, RegistryRead, RegistryWrite, ServiceConnect};
-    let all = [RegistryRead, RegistryWrite, ServiceConnect, DeviceConnect];
+    use Right::{DeviceConnect, Manage, RegistryRead, RegistryWrite, ServiceConnect};
+    let all = [RegistryRead, RegistryWrite, ServiceConnect, DeviceConnect, Manage];
     let rows: [(&str, &[Right]); 5] = [
         ("iothubowner", &all),
         ("service", &[ServiceConnect]),
@@ -166,5 +182,7 @@ mod tests {
         assert!(writer.covers_action("twins/read") && !writer.covers_action("functions/write"));
         writer.actions.push("functions/read".into());
         assert!(writer.covers_action("functions/read") && !writer.covers_action("twins/read"));
+        writer.actions.push("*".into());
+        assert!(writer.covers_action("twins/read") && !writer.covers_action("functions/write"));
     }
 }

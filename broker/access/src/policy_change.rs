@@ -1,7 +1,6 @@
 //! Compares two versions of a policy: what its holders gain and lose.
 //!
-//! Invariant: if removing a granted entry allows a request that was refused before, [`PolicyChange::emptied`] names a list, and
-//! [`PolicyChange::gains`] names that request's action.
+//! Invariant: if a change allows a request that was refused before, [`PolicyChange::gains`] names that request's action.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +23,6 @@ pub struct PolicyChange {
     pub gains: Vec<String>,
     /// The lost access. For a policy that no longer covers the whole hub, the remaining access follows.
     pub losses: Vec<String>,
-    /// The fields whose last granted entry is removed, so that they cover everything: `streams`, `devices` or `actions`.
-    pub emptied: Vec<&'static str>,
     /// The parts of the new policy that don't have the effect that they seem to have.
     pub warnings: Vec<String>,
 }
@@ -46,26 +43,11 @@ pub fn compare(name: &str, old: &Value, new: &Value) -> PolicyChange {
     {
         losses.extend(surplus(new, None, "keeps"));
     }
-    PolicyChange {
-        emptied: old.zip(new).filter(|_| !gains.is_empty()).map(emptied).unwrap_or_default(),
-        gains,
-        losses,
-        warnings: new.map(warnings).unwrap_or_default(),
-    }
+    PolicyChange { gains, losses, warnings: new.map(warnings).unwrap_or_default() }
 }
 
 fn parse(name: &str, value: &Value) -> Option<NamedPolicy> {
     Some(NamedPolicy::new(name, &Policy::deserialize(value).ok()?))
-}
-
-fn emptied((old, new): (Source<'_>, Source<'_>)) -> Vec<&'static str> {
-    let covers_hub = new.covers(Resource::Hub);
-    let fields = [
-        ("streams", covers_hub && !old.policy.streams.is_empty()),
-        ("devices", covers_hub && !old.policy.devices.is_empty()),
-        ("actions", old.policy.lists_actions() && !new.policy.lists_actions()),
-    ];
-    fields.into_iter().filter_map(|(field, is_emptied)| is_emptied.then_some(field)).collect()
 }
 
 /// Describes what `one` allows and `other` doesn't.
@@ -103,7 +85,7 @@ fn extra_actions(one: Source<'_>, other: Option<Source<'_>>, resource: Resource<
 fn warnings(source: Source<'_>) -> Vec<String> {
     let (policy, resource) = (source.policy, source.own_resource());
     let usable = source.names(&source.allowed(resource));
-    let listed = policy.actions.iter().filter(|name| !name.starts_with('!') && !policy.excludes(name));
+    let listed = policy.actions.iter().filter(|name| !name.starts_with(['!', '*']) && !policy.excludes(name));
     let mut warnings = Vec::new();
     for name in BTreeSet::from_iter(listed).into_iter().filter(|name| !usable.contains(name.as_str())) {
         let has_name =

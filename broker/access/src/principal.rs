@@ -83,7 +83,7 @@ impl NamedPolicy {
     }
 
     pub(crate) fn source(&self) -> Source<'_> {
-        Source { kind: "policy", name: &self.name, policy: &self.policy }
+        Source { kind: Kind::Policy, name: &self.name, policy: &self.policy }
     }
 }
 
@@ -116,11 +116,9 @@ impl Principal {
         sources.flat_map(|source| source.policy.devices.iter().cloned()).collect()
     }
 
-    /// Whether the caller lacks an action name because a policy excludes it with `!`, and not merely because no policy lists it.
+    /// Whether no policy or role of the caller covers an action name.
     pub fn is_excluded_from(&self, name: &str) -> bool {
-        let mut sources = self.sources().filter(|source| !source.policy.rights.is_empty());
-        self.sources().any(|source| source.policy.excludes(name))
-            && !sources.any(|source| source.policy.covers_action(name))
+        !self.sources().any(|source| !source.policy.rights.is_empty() && source.policy.covers_action(name))
     }
 
     /// Whether one of the caller's policies is restricted to streams.
@@ -131,13 +129,15 @@ impl Principal {
     /// The policies and roles that give the caller its permissions.
     pub(crate) fn sources(&self) -> impl Iterator<Item = Source<'_>> {
         let (own, roles, policies): (_, &[Role], &[NamedPolicy]) = match self {
-            Principal::Policy { name, policy } => (Some(Source { kind: "policy", name, policy }), &[], &[]),
+            Principal::Policy { name, policy } => {
+                (Some(Source { kind: Kind::Policy, name, policy }), &[], &[])
+            }
             Principal::Oidc { roles, policies, .. } => (None, roles, policies),
             _ => (None, &[], &[]),
         };
         own.into_iter()
             .chain(roles.iter().map(|role| Source::of_role(*role)))
-            .chain(policies.iter().map(NamedPolicy::source))
+            .chain(policies.iter().map(|policy| Source { kind: Kind::MappedPolicy, ..policy.source() }))
     }
 }
 
@@ -203,14 +203,25 @@ pub fn authorize(principal: &Principal, action: Action, resource: Resource<'_>) 
 #[derive(Clone, Copy, derive_more::Display)]
 #[display("{kind} {name}")]
 pub(crate) struct Source<'a> {
-    kind: &'static str,
+    kind: Kind,
     name: &'a str,
     pub(crate) policy: &'a Policy,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Display)]
+enum Kind {
+    #[display("policy")]
+    Policy,
+    /// A policy that an OIDC claim maps to.
+    #[display("policy")]
+    MappedPolicy,
+    #[display("role")]
+    Role,
+}
+
 impl Source<'_> {
     pub(crate) fn of_role(role: Role) -> Source<'static> {
-        Source { kind: "role", name: role.name(), policy: role.policy() }
+        Source { kind: Kind::Role, name: role.name(), policy: role.policy() }
     }
 
     pub(crate) fn allows(self, action: Action, resource: Resource<'_>) -> bool {
@@ -220,9 +231,13 @@ impl Source<'_> {
     /// Whether it has the permissions and action names for an action.
     pub(crate) fn has(self, action: Action) -> bool {
         match action {
-            // A policy that is restricted to streams can't have `registryWrite`. It may manage its streams if it names that action.
+            // A policy that is restricted to streams can't have `manage`. It may manage its streams if it names that action.
             Action::WriteStreams if !self.policy.streams.is_empty() && self.lists("streams/write") => true,
             Action::ReadAuditLog if self.policy.excludes(READ_AUDIT_LOG) => false,
+            // A key would outlast the user's access at the OIDC provider.
+            Action::AccessPolicies if self.kind == Kind::MappedPolicy => false,
+            // Kafka clients log in only with the key of a policy.
+            Action::WriteKafkaGroups if self.kind != Kind::Policy => false,
             _ => action.rules().iter().any(|rule| self.satisfies(rule)),
         }
     }
@@ -233,7 +248,7 @@ impl Source<'_> {
     }
 
     fn lists(self, name: &str) -> bool {
-        self.policy.lists_actions() && self.policy.covers_action(name)
+        self.policy.actions.iter().any(|listed| listed == name) && self.policy.covers_action(name)
     }
 
     /// A policy that is restricted to streams covers nothing else.
@@ -254,7 +269,7 @@ impl Source<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::default_policies;
+    use crate::policy::{Right, default_policies};
     use crate::settings::TestSettings;
 
     fn policy(name: &str, change: impl FnOnce(&mut Policy)) -> Principal {
@@ -288,15 +303,15 @@ mod tests {
             (
                 policy("service", |_| ()),
                 "SignIn ViewDevices ReadTwins QueryTwins WriteTwins InvokeMethods SendToDevices PurgeQueues \
-                 ReceiveFeedback ReadFiles DeleteFiles ReceiveFileNotifications ReadEvents SendEvents \
-                 DescribeEventHubs ReadServiceStatistics ReadStatus PublishMqtt ListenMqtt ReadJobs WriteJobs \
+                 ReceiveFeedback ReadFiles DeleteFiles ReceiveFileNotifications ReadEvents ReadRoutedTwins SendEvents \
+                 DescribeEventHubs WriteKafkaGroups ReadServiceStatistics ReadStatus PublishMqtt ListenMqtt ReadJobs WriteJobs \
                  CancelJobs ReadConfigurations WriteConfigurations DeleteConfigurations ApplyConfiguration \
                  TestConfigurationQueries ReadRollouts ReadRoutes ReadDeadLetters TestRoutes ReadStreams \
                  OperateAlarms CallUnsupported",
             ),
             (
                 reader,
-                "SignIn ViewDevices ReadTwins QueryTwins ReadEvents DescribeEventHubs ReadRegistryStatistics \
+                "SignIn ViewDevices ReadTwins QueryTwins ReadEvents ReadRoutedTwins DescribeEventHubs ReadRegistryStatistics \
                  ReadServiceStatistics ReadStatus ReadFunctions ReadJobs ReadConfigurations ReadRollouts \
                  ReadEnrollments ReadRoutes ReadDeadLetters TestRoutes ReadStreams ReadWorkflows",
             ),
@@ -312,6 +327,43 @@ mod tests {
         for (principal, expected) in rows {
             assert_eq!(allowed(&principal, Resource::Device("d")), expected, "{principal:?}");
         }
+    }
+
+    #[test]
+    fn only_the_permission_manage_administers_the_hub() {
+        let owner = policy("iothubowner", |_| ());
+        let back_end = policy("iothubowner", |policy| policy.rights.retain(|right| *right != Right::Manage));
+        let may = |principal: &Principal, action| principal.may(action, Resource::Hub);
+        let lacking = Action::ALL.iter().filter(|action| may(&owner, **action) && !may(&back_end, **action));
+        assert_eq!(
+            lacking.map(|action| format!("{action:?}")).collect::<Vec<_>>().join(" "),
+            "WriteConsumerGroups ReadSettings WriteSettings AccessPolicies ExportHub ReadAuditLog WriteFunctions \
+             WriteRoutes WriteStreams OperateWorkflows WriteWorkflows"
+        );
+    }
+
+    #[test]
+    fn a_mapped_policy_gives_no_access_to_the_keys_of_policies() {
+        let settings = TestSettings { policies: default_policies(String::new), ..TestSettings::default() };
+        let policies = NamedPolicy::all(&settings, ["iothubowner"]);
+        let user =
+            |role| Principal::Oidc { name: "anna".into(), roles: vec![role], policies: policies.clone() };
+        assert!(user(Role::Member).may(Action::ReadSettings, Resource::Hub));
+        let roles = [Role::Member, Role::Operator, Role::Owner];
+        assert_eq!(
+            roles.map(|role| user(role).may(Action::AccessPolicies, Resource::Hub)),
+            [false, false, true]
+        );
+    }
+
+    #[test]
+    fn a_policy_that_lists_actions_has_only_those() {
+        let consumer = policy("service", |policy| policy.actions = vec!["events/read".into()]);
+        assert_eq!(allowed(&consumer, Resource::Hub), "SignIn ReadEvents DescribeEventHubs ReadStreams");
+        let tool = policy("service", |policy| {
+            policy.actions = vec!["events/read".into(), "consumerGroups/write".into()];
+        });
+        assert!(tool.may(Action::WriteKafkaGroups, Resource::Hub));
     }
 
     #[test]

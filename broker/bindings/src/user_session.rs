@@ -18,7 +18,7 @@ use crate::hashes::number_of;
 /// The type of the claim that has the stamp.
 pub const CLAIM: &str = "fleetline.session";
 /// The prefix of the names of function apps' settings. A deleted app leaves an empty setting.
-pub const APP_SETTING_PREFIX: &str = "function-app/";
+pub const APP_SETTING_PREFIX: &str = fleetline_settings::definitions::app_sign_in::APP_SETTING_PREFIX;
 /// The policy whose keys normally encrypt sessions.
 const OWNER_POLICY: &str = "iothubowner";
 

@@ -6,7 +6,7 @@
 //! Invariant: a stored value that this release can't parse grants no access.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
@@ -17,12 +17,13 @@ use fleetline_access::oidc::{Issuer, SignIn};
 use fleetline_access::policy::Policy;
 use fleetline_access::settings::{AccessSettings, Versions};
 use fleetline_settings::definitions::access::ACCESS;
+use fleetline_settings::definitions::app_sign_in::{APP_SETTING_PREFIX, APP_SIGN_IN};
 use fleetline_settings::definitions::authorities::AUTHORITIES;
 use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::policies::POLICIES;
-use fleetline_settings::{SETTINGS, Setting};
+use fleetline_settings::{LevelRequirement, SETTINGS, Setting, migration};
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 /// A snapshot of the hub settings.
 ///
@@ -119,6 +120,33 @@ impl HubSettings {
         setting.to_json(&self.cache.entry(setting.name).bytes)
     }
 
+    /// Whether a function app has an entry in the setting `app-sign-in`, and exists.
+    pub fn has_app_with_sign_in(&self, app: &str) -> bool {
+        self.cache.apps_with_sign_in.contains(app)
+    }
+
+    /// The bytes that replace this snapshot's value of a setting with `value`, in a cluster at this feature level.
+    ///
+    /// # Errors
+    /// The message for the user, if older nodes would give the value another meaning.
+    pub fn to_store<T>(
+        &self,
+        setting: &Setting<T>,
+        value: &serde_json::Value,
+        level: u32,
+    ) -> Result<Bytes, String> {
+        let bytes = match setting.unmet_level(value, level) {
+            Some(required) => Err(required),
+            None => migration::to_store(setting.name, value, &self.cache.entry(setting.name).bytes, level),
+        };
+        bytes.map(Bytes::from).map_err(|LevelRequirement { level: needed, feature, .. }| {
+            format!(
+                "{feature} need feature level {needed}, and this cluster is at level {level}: run `fleetline cluster upgrade` to \
+                 see when it rises"
+            )
+        })
+    }
+
     /// The named streams.
     pub fn streams(&self) -> &Arc<StreamCatalog> {
         &self.cache.streams
@@ -181,7 +209,7 @@ pub fn parse<T: DeserializeOwned + Default>(name: &str, stored: &[u8]) -> Option
     }
     // Values are validated before they are stored, so a later release has written this value.
     let log = |error| tracing::error!(name, %error, "a hub setting can't be parsed, so it grants nothing");
-    serde_json::from_slice(stored).map_err(log).ok()
+    serde_json::from_slice(&migration::current(name, stored)).map_err(log).ok()
 }
 
 /// The private state of a [`HubSettings`]: the stored values, and the certificate verifiers that are built from them.
@@ -191,6 +219,7 @@ pub struct SettingsCache {
     /// One entry for each of [`SETTINGS`].
     entries: Arc<[Entry]>,
     streams: Arc<StreamCatalog>,
+    apps_with_sign_in: Arc<BTreeSet<String>>,
     /// The TLS listener owns the verifiers' type, and it is in a higher crate.
     verifiers: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
@@ -210,7 +239,14 @@ impl SettingsCache {
         };
         let catalog = stored(CATALOG_SETTING).and_then(|(_, bytes)| StreamCatalog::decode(&bytes));
         let streams = Arc::new(catalog.unwrap_or_default());
-        SettingsCache { entries: SETTINGS.iter().map(entry).collect(), streams, verifiers: OnceLock::new() }
+        let (_, sign_in) = stored(APP_SIGN_IN.name).unwrap_or_default();
+        let apps: BTreeMap<String, IgnoredAny> = serde_json::from_slice(&sign_in).unwrap_or_default();
+        let exists = |app: &String| {
+            stored(&format!("{APP_SETTING_PREFIX}{app}")).is_some_and(|(_, bytes)| !bytes.is_empty())
+        };
+        let apps_with_sign_in = Arc::new(apps.into_keys().filter(exists).collect());
+        let entries = SETTINGS.iter().map(entry).collect();
+        SettingsCache { entries, streams, apps_with_sign_in, verifiers: OnceLock::new() }
     }
 
     fn entry(&self, name: &str) -> &Entry {
@@ -242,6 +278,7 @@ impl Clone for SettingsCache {
         SettingsCache {
             entries: self.entries.clone(),
             streams: self.streams.clone(),
+            apps_with_sign_in: self.apps_with_sign_in.clone(),
             verifiers: OnceLock::new(),
         }
     }
@@ -328,7 +365,14 @@ mod tests {
             setting.complete(&mut example, &Value::Null, &mut || "a2V5".to_owned());
             for value in [example, json!({})] {
                 let typed: T = serde_json::from_value(value.clone()).unwrap();
-                assert_eq!(json!(typed), setting.to_stored(value, &Value::Null), "{}", setting.name);
+                let stored = setting.to_stored(value, &Value::Null);
+                // A policy omits the lists that are `*`.
+                let typed = if setting.name == POLICIES.name {
+                    setting.to_stored(json!(typed), &stored)
+                } else {
+                    json!(typed)
+                };
+                assert_eq!(typed, stored, "{}", setting.name);
             }
         }
         check::<BTreeMap<String, Policy>>(&POLICIES);

@@ -53,8 +53,8 @@ impl Viewer {
         Viewer::new(may(Action::ReadTwins), may(Action::ReadDevices) || may(Action::WriteTwins))
     }
 
-    /// An Event Hubs or Kafka consumer. It gets events only if a route has copied them to its stream, so it gets their twins unless
-    /// its policy excludes `twins/read`.
+    /// An Event Hubs or Kafka consumer. It gets events only if a route has copied them to its stream, and their twins
+    /// need `twins/read`.
     ///
     /// A policy gets the secrets in the streams that it lists, and in the twins that it may read. An Event
     /// Hubs role gets whole events, as in Azure.
@@ -67,7 +67,9 @@ impl Viewer {
             _ => (false, principal.has_streams() || principal.may(Action::ReadTwins, Resource::Hub)),
         };
         Viewer {
-            reads_twins: has_events_role || !principal.is_excluded_from("twins/read"),
+            reads_twins: has_events_role
+                || principal.may(Action::ReadRoutedTwins, Resource::AnyStream)
+                || principal.may_for_own_devices(Action::ReadTwins),
             sees_secrets: has_events_role || gets_secrets || Viewer::of(principal).sees_secrets,
             searches_messages: false,
         }
@@ -167,7 +169,7 @@ mod tests {
         let rows: [(&[&str], [&str; 4], [&str; 4]); 4] = [
             (&[], [all; 4], [all; 4]),
             (&["events/read", "twins/read"], [hidden; 4], [all; 4]),
-            (&["events/read"], ["", "", hidden, hidden], [hidden, hidden, hidden, all]),
+            (&["events/read"], ["", "", hidden, hidden], ["", "", hidden, all]),
             (&["events/read", "!twins/read"], ["", "", hidden, hidden], ["", "", hidden, all]),
         ];
         for (actions, over_rest, as_consumer) in rows {

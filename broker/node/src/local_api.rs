@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use fleetline_access::policy::{Policy, Right};
 use fleetline_health::Finding;
 use fleetline_http_frontend::{HttpContext, PeerInfo};
 use tokio::io::DuplexStream;
@@ -35,13 +34,7 @@ impl LocalApi {
     /// The connection string of the least restricted policy that can change settings. `None` until a new hub has its policies.
     pub fn owner_connection_string(&self) -> Option<String> {
         let settings = self.http.gateway.hub.settings();
-        let is_owner = |policy: &Policy| {
-            policy.allows(Right::RegistryWrite)
-                && policy.allows(Right::ServiceConnect)
-                && policy.devices.is_empty()
-                && policy.covers_action("settings/write")
-        };
-        let owners = settings.policies.iter().filter(|(_, policy)| is_owner(policy));
+        let owners = settings.policies.iter().filter(|(_, policy)| policy.is_administrator());
         let (name, policy) =
             owners.max_by_key(|(_, policy)| (policy.actions.is_empty(), policy.rights.len()))?;
         Some(format!(

@@ -81,7 +81,6 @@ const TEXT_COMMANDS: &[&str] = &[
     "hub rotate-key",
     "hub settings list",
     "hub top",
-    "hub verify-ca",
     "job cancel",
     "job invoke",
     "job retry",

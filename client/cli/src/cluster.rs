@@ -16,6 +16,7 @@ mod rolling_restart;
 mod shrink;
 mod status_summary;
 mod upgrade;
+mod upgrade_notices;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -424,7 +425,7 @@ async fn execute(
         ClusterCommand::RollingRestart { node, wait, command } => {
             return rolling_restart::run(admin, node.resolve(admin).await?.0, wait, &command).await;
         }
-        ClusterCommand::Upgrade { step } => return upgrade::run(admin, step, format).await,
+        ClusterCommand::Upgrade { step } => return upgrade::run(context, admin, step, format).await,
         ClusterCommand::Undrain { node } => {
             let node = node.resolve(admin).await?;
             admin.change(ClusterChange::Undrain(node)).await?;

@@ -80,9 +80,6 @@ pub struct ApplyArgs {
     /// Accept new keys with fewer than 16 bytes. Such keys can be guessed.
     #[arg(long)]
     allow_short_keys: bool,
-    /// Confirm that an emptied or omitted list of streams, devices or actions is meant to cover all.
-    #[arg(long)]
-    allow_all: bool,
     /// Exit with 4 if the hub still differs from the file: something dropped stays, or --dry-run finds a change.
     #[arg(long)]
     exit_code: bool,
@@ -142,11 +139,9 @@ impl ApplyArgs {
             adopt: self.adopt,
             forget: self.forget,
             allows_short_keys: self.allow_short_keys,
-            allows_all: self.allow_all,
             owner: self.owner.clone(),
             ..ApplyOptions::new(std::env::temp_dir())
         };
-        file.confirm_at_terminal(&mut rest, &options).await?;
         let mut differs = false;
         let mut known = self.adopt.then(|| KnownEntries::of_file(&file.sections));
         file.apply(&mut rest, &options, |report, warnings| {

@@ -1,4 +1,4 @@
-//! `fleetline hub …`: shows, describes and changes the hub's settings, rotates policy keys, and verifies device CAs.
+//! `fleetline hub …`: shows, describes and changes the hub's settings, and rotates policy keys.
 //!
 //! The table in `protocol/settings` defines the settings, their schemas and their validation. This module handles
 //! files, arguments and the requests to `/hub/settings/{name}`. It sends nothing that the table refuses.
@@ -9,7 +9,7 @@
 mod channel;
 
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -19,6 +19,7 @@ use clap::{Args, Subcommand};
 use fleetline_hubfile::describe_change;
 use fleetline_saved::escape;
 use fleetline_settings::definitions::app_sign_in::{APP_SIGN_IN, unknown_app_warning};
+use fleetline_settings::definitions::authorities::{AUTHORITIES, INACTIVE};
 use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
 use fleetline_settings::hub_file::{ChangeAction, difference};
@@ -33,7 +34,6 @@ use crate::hub::HubArgs;
 use crate::output::Format;
 use crate::permissions::{self, PermissionsArgs};
 use crate::rest::{Call, Rest};
-use crate::user_files::read_file;
 use crate::{CliError, ContextArgs, json_input};
 
 /// The version in what `show` prints, so that a file knows what it was made from. No name begins with a `$`.
@@ -82,18 +82,6 @@ pub enum HubNounCommand {
         // Under the id `policy`, clap would also give the value to the global `--policy`.
         #[arg(id = "rotated_policy", value_name = "POLICY")]
         policy: String,
-    },
-    /// Verifies a device CA by proof of possession. Its certificates are rejected until it is verified.
-    #[command(after_help = "Example:
-  fleetline hub settings set authorities plant.pem=@plant.pem
-  fleetline hub verify-ca plant
-      Generates a verification code, and shows how to sign a certificate with it.
-  fleetline hub verify-ca plant proof.pem")]
-    VerifyCa {
-        /// The CA's name in the setting `authorities`.
-        name: String,
-        /// The verification certificate (PEM). Without it, the command generates a new verification code.
-        certificate: Option<PathBuf>,
     },
 }
 
@@ -154,9 +142,6 @@ pub struct SetArgs {
     /// Remove this part. Can be repeated.
     #[arg(long, value_name = "PART")]
     remove: Vec<String>,
-    /// Confirm that an emptied list of streams, devices or actions is meant to cover all.
-    #[arg(long)]
-    allow_all: bool,
 }
 
 fn setting() -> impl TypedValueParser<Value = &'static Setting> {
@@ -190,9 +175,8 @@ async fn execute(
     out: &mut impl FnMut(String),
     format: Format,
 ) -> Result<(), CliError> {
-    use HubNounCommand::{EndSessions, Permissions, RotateKey, Settings, Top, VerifyCa};
+    use HubNounCommand::{EndSessions, Permissions, RotateKey, Settings, Top};
     match command {
-        VerifyCa { name, certificate } => out(verify_ca(rest, &name, certificate.as_deref(), format).await?),
         Permissions(args) => out(permissions::describe(rest, &args, format).await?),
         EndSessions => {
             // Sessions and cached keys are bound to the setting's version.
@@ -316,7 +300,7 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
     }
     let mut warnings = Vec::from_iter(deleted_endpoints_warning(setting, &stored, &value));
     let changes = difference(setting, &stored, &setting.to_stored(value.clone(), &stored));
-    let effects = channel.store(rest, setting, &Stored { value, version }, args.allow_all).await?;
+    let effects = channel.store(rest, setting, &Stored { value, version }).await?;
     for change in &changes {
         progress!("{}", escape::text(&describe_change(change)));
         if setting.name == APP_SIGN_IN.name && change.action == ChangeAction::Create {
@@ -395,6 +379,14 @@ fn wanted(args: &SetArgs, stored: &Value, version: u64) -> Result<Value, CliErro
         let (names, form) = part_of(setting, part)?;
         let found = part_value(form, text).map_err(|error| CliError::Usage(format!("{part}: {error}")))?;
         put(&mut value, &names, found);
+        // A CA is trusted once its certificate is stored again.
+        if let [ca, field] = &names[..]
+            && setting.name == AUTHORITIES.name
+            && field == "pem"
+            && let Some(fields) = value[ca].as_object_mut()
+        {
+            fields.remove(INACTIVE);
+        }
     }
     for part in &args.remove {
         let (names, _) = part_of(setting, part)?;
@@ -408,14 +400,14 @@ fn wanted(args: &SetArgs, stored: &Value, version: u64) -> Result<Value, CliErro
     Ok(value)
 }
 
-/// Refuses `--remove` for a key that `completed` has again, because an omitted key keeps its value.
+/// Refuses `--remove` for a key that `completed` has again, because an omitted key or restriction keeps its value.
 fn refuse_kept_keys(args: &SetArgs, completed: &Value) -> Result<(), CliError> {
     for part in &args.remove {
         let (names, _) = part_of(args.name, part)?;
         if names.iter().try_fold(completed, |value, name| value.get(name)).is_some() {
             return Err(CliError::Usage(format!(
-                "{part} can't be removed, because an omitted key keeps its value, so nothing was changed\nhint: to revoke a key, \
-                 set PART=NEW-KEY, or PART= if the key is optional"
+                "{part} can't be removed, because an omitted key or restriction keeps its value, so nothing was changed\nhint: set \
+                 PART=VALUE instead, or PART= to clear an optional key"
             )));
         }
     }
@@ -557,33 +549,6 @@ async fn rotate_key(rest: &mut Rest, name: &str) -> Result<String, CliError> {
     rest.call(Call::new(Method::PUT, &place(setting)).json(&value).if_match(&version.to_string())?).await?;
     settled(rest, setting, version + 1).await;
     Ok(format!("HostName={};SharedAccessKeyName={name};SharedAccessKey={key}", rest.hub().name))
-}
-
-/// Requests a verification code for a CA, or submits the certificate that the CA has signed for that code.
-async fn verify_ca(
-    rest: &mut Rest,
-    authority: &str,
-    certificate: Option<&Path>,
-    format: Format,
-) -> Result<String, CliError> {
-    let call = |step| Call::new(Method::POST, &["hub", "authorities", authority, step]);
-    let Some(path) = certificate else {
-        let answer = rest.call(call("code")).await?.json()?;
-        let code = answer["code"].as_str().unwrap_or_default();
-        let steps = format!(
-            "Sign a certificate with this code as its name, with the key of {authority} (here {authority}.key):
-
-  openssl req -new -newkey rsa:2048 -nodes -keyout /dev/null -subj /CN={code} -out proof.csr
-  openssl x509 -req -in proof.csr -CA {authority}.pem -CAkey {authority}.key -set_serial 1 -days 1 -out proof.pem
-
-Then: fleetline hub verify-ca {authority} proof.pem"
-        );
-        return Ok(format.text_or_json(&steps, &json!({ "code": code })));
-    };
-    let pem = read_file(path)?;
-    rest.call(call("verify").bytes(pem.into())).await?;
-    let text = format!("{authority} is verified: devices can authenticate with its certificates");
-    Ok(format.text_or_json(&text, &json!({ "verified": true })))
 }
 
 /// Describes a setting's schema for the terminal.

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use fleetline_settings::url_credentials::REDACTED;
 use serde_json::{Map, Value};
 
 use crate::diff::entry_path;
@@ -53,7 +54,7 @@ fn search(value: &Value, path: &str, found: &mut Vec<String>) {
                 search(item, &format!("{path}[{index}]"), found);
             }
         }
-        Value::String(text) if !text.is_empty() => {
+        Value::String(text) if !text.is_empty() && text != REDACTED => {
             // A variable of an IoT Edge module has the form `NAME: { value: … }`.
             let name = path.trim_end_matches(".value").to_ascii_lowercase();
             let text = text.to_ascii_lowercase();
@@ -91,6 +92,7 @@ mod tests {
             "a": { "DB_PASSWORD": { "value": "x" }, "password": "" },
             "b": ["https://app.test/?zipcode=1", "https://app.test/?code=x", "Endpoint=e;SharedAccessKey=x"],
             "c": "https://app.test/?code=REDACTED",
+            "d": { "X-Api-Key": "REDACTED" },
         });
         assert_eq!(likely_secrets(sections.as_object().unwrap()), ["a.DB_PASSWORD.value", "b[1]", "b[2]"]);
     }

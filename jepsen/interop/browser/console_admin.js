@@ -344,25 +344,26 @@ test(
 );
 
 /**
- * Empties the only list of a policy. The hub holds the change back with `status` until the user presses `agreement`.
+ * Empties the only list of a policy, which the hub refuses. Then it writes `*` for all devices.
  * @param {Page} page
- * @param {{list: string, status: number, agreement: string}} change The policy has the name of its list.
+ * @param {string} list The policy has the name of its list.
  */
-async function emptyList(page, { list, status, agreement }) {
-  const stored = async () => (await expect('GET', '/hub/settings/policies'))[list][list] ?? [];
+async function emptyList(page, list) {
+  const stored = async () => (await expect('GET', '/hub/settings/policies'))[list];
   await addPolicy(page, list, ['serviceConnect'], { [list]: 'north-*' });
   await press(row(page, `only the ${list} north-*`), 'Edit');
   await field(page, list).fill('');
   await press(page, 'Save');
-  await page.getByText(`so the policy ${list} gains on the whole hub`).waitFor();
+  await page.getByRole('alert').getByText(`${list}.${list}`).waitFor();
   await picture(page, `console-empty-${list}`);
-  assert.match(page.problems.shift(), new RegExp(`^${status} PUT .*/hub/settings/policies\\?`));
-  assert.deepStrictEqual(await stored(), ['north-*']);
-  await press(page, agreement);
+  assert.match(page.problems.shift(), /^400 PUT .*\/hub\/settings\/policies\?/);
+  assert.deepStrictEqual((await stored())[list], ['north-*']);
+  await field(page, 'devices').fill('*');
+  await press(page, 'Save');
   await page.getByRole('region', { name: 'Changes of access' }).getByText(`policy ${list} gains on the whole hub`).waitFor();
-  await picture(page, `console-emptied-${list}`);
+  await picture(page, `console-widened-${list}`);
   await finish(page, 'Done');
-  assert.deepStrictEqual(await stored(), []);
+  assert.deepStrictEqual((await stored()).devices, ['*']);
 }
 
 /** @param {Page} page */
@@ -417,11 +418,11 @@ test(
     withBrowser(async (browser) => {
       const address = (await runner('console')).split('\n')[0];
       // Each change of the policies ends the live feed, whose reconnection the next change could refuse. So this user has no feed.
-      const rights = ['registryWrite', 'serviceConnect'];
+      const rights = ['registryWrite', 'serviceConnect', 'manage'];
       const page = await signedIn(browser, address, await policyByCli('admin', rights, '!events/read'));
       await page.locator('.pill.polling').waitFor();
-      await emptyList(page, { list: 'devices', status: 409, agreement: 'Change anyway' });
-      await emptyList(page, { list: 'streams', status: 400, agreement: 'Allow all and save' });
+      await emptyList(page, 'devices');
+      await emptyList(page, 'streams');
       await auditorFindsTheGains(await signedIn(browser, address, await addPolicy(page, 'auditor', [], { actions: 'audit/read' })));
       await compareFunctions(page, await signedIn(browser, address, await policyByCli('developer', rights, 'functions/read')));
       await done(page);

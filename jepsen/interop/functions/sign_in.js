@@ -84,6 +84,7 @@ test(
       assert.strictEqual((await send('/api/user')).status, 401);
       assert.match(await runner('fleetline', { arguments: ['audit'] }), /sign in to app/);
     } finally {
+      await put('app-sign-in', { [APP]: { clientId: APP, allow: [], required: false } });
       await put('app-sign-in', {});
       await put('oidc', {});
     }

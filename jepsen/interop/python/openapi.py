@@ -297,24 +297,13 @@ def uploads(api: Api, own: str) -> None:
 
 
 def settings(api: Api) -> None:
-    """Verifies a device CA, and then writes every setting back unchanged."""
+    """Stores a device CA, and then writes every setting back unchanged."""
     with tempfile.TemporaryDirectory() as directory:
-
-        def certificate(name: str, common_name: str, *more: str) -> str:
-            key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{name}.key"]
-            command = ["openssl", "req", "-x509", *key, "-subj", f"/CN={common_name}", "-out", f"{name}.pem", *more]
-            subprocess.run(command, cwd=directory, check=True, capture_output=True)
-            return Path(directory, f"{name}.pem").read_text(encoding="ascii")
-
-        api.call(
-            "PUT /hub/settings/authorities",
-            204,
-            body={"plant": {"pem": certificate("ca", "plant")}},
-            headers=ANY_VERSION,
-        )
-        code = api.call("POST /hub/authorities/{name}/code", 200, "plant").body["code"]
-        proof = certificate("proof", code, "-CA", "ca.pem", "-CAkey", "ca.key")
-        api.call("POST /hub/authorities/{name}/verify", 204, "plant", body={"certificate": proof})
+        key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "ca.key"]
+        command = ["openssl", "req", "-x509", *key, "-subj", "/CN=plant", "-out", "ca.pem"]
+        subprocess.run(command, cwd=directory, check=True, capture_output=True)
+        pem = Path(directory, "ca.pem").read_text(encoding="ascii")
+    api.call("PUT /hub/settings/authorities", 204, body={"plant": {"pem": pem}}, headers=ANY_VERSION)
     for name in api.call("GET /hub/settings-schema", 200).body:
         current = api.call(f"GET /hub/settings/{name}", 200)
         api.call(f"PUT /hub/settings/{name}", 204, body=current.body, headers={"If-Match": current.headers["etag"]})
@@ -322,16 +311,14 @@ def settings(api: Api) -> None:
 
 
 def access(api: Api) -> None:
-    """Empties a policy's lists, reads the effective permissions, and finds the changes in the audit log."""
+    """Changes a policy's lists, reads the effective permissions, and finds the changes in the audit log."""
     put, policies = "PUT /hub/settings/policies", api.call("GET /hub/settings/policies", 200).body
     limited = {**policies, "described": {**policies["service"], "devices": ["d*"]}}
-    emptied = {**policies, "described": policies["service"]}
+    emptied = {**policies, "described": {**policies["service"], "devices": []}}
     assert api.call(put, 200, body=limited, headers=ANY_VERSION, query={"report": "true"}).body["access"]
-    file = {"sections": {"policies": {"described": {"rights": ["serviceConnect"], "devices": []}}}}
-    assert api.call("POST /hub/plan", 200, body=file).body["surprises"]
-    assert api.call("POST /hub/plan", 200, body={**file, "allowAll": True}).body["access"]
-    api.call(put, 409, body=emptied, headers=ANY_VERSION, query={"ask": "true"})
-    api.call(put, 204, body=emptied, headers=ANY_VERSION, query={"ask": "true", "allowAll": "true"})
+    file = {"sections": {"policies": {"described": {"rights": ["serviceConnect"], "devices": ["*"]}}}}
+    assert api.call("POST /hub/plan", 200, body=file).body["access"]
+    api.call(put, 400, body=emptied, headers=ANY_VERSION)
     oidc = {"issuer": Provider().issuer, "clientId": "console", "people": {"policies": {"staff": "described"}}}
     api.call("PUT /hub/settings/oidc", 204, body=oidc, headers=ANY_VERSION)
     assert any("claims" in found for found in api.call("GET /hub/permissions/all", 200).body["permissions"])

@@ -31,7 +31,8 @@ from kit_oidc import AUDIENCE, CLIENT, Provider, base64url
 MANUAL = Path(__file__).resolve().parents[3] / "docs/reference/permissions.md"
 SECURITY_PAGE = Path(__file__).resolve().parents[3] / "docs/operate/security.md"
 READ, WRITE, SERVICE, DEVICE = "registryRead", "registryWrite", "serviceConnect", "deviceConnect"
-ALL = [READ, WRITE, SERVICE, DEVICE]
+MANAGE = "manage"
+ALL = [READ, WRITE, SERVICE, DEVICE, MANAGE]
 # Some roles, written as the policies that they stand for.
 USER_ROLES = {
     "reader": {
@@ -41,7 +42,7 @@ USER_ROLES = {
             *("jobs/read", "configurations/read", "rollouts/read", "enrollments/read", "routes/read"),
         ],
     },
-    "operator": {"rights": [WRITE, SERVICE], "actions": ["!settings/read", "!settings/write"]},
+    "operator": {"rights": [WRITE, SERVICE, MANAGE], "actions": ["!settings/read", "!settings/write"]},
     "owner": {"rights": ALL},
 }
 SERVICE_ROLES = {
@@ -118,6 +119,7 @@ def all_callers() -> Iterator[tuple[str, list[Caller]]]:
     policies = {
         "p-all": {"rights": ALL},
         **{f"p-{right}": {"rights": [right]} for right in ALL},
+        "p-back-end": {"rights": [WRITE, SERVICE]},
         "p-this-device": {"rights": ALL, "devices": [device]},
         "p-other-device": {"rights": ALL, "devices": [other["deviceId"]]},
         "p-included": {"rights": ALL, "actions": ["twins/read", "devices/write", "mqtt/read", "events/send/action"]},

@@ -5,12 +5,13 @@
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 19] = [
+const NOTICES: [&str; 20] = [
     // Advice about the configuration.
+    "access-converted",
     "called-by-other-cluster",
     "cluster-key-differs",
     "device-authority-ends",
-    "device-authority-unverified",
+    "device-authority-inactive",
     "function-binding-outdated",
     "hub-file-outdated",
     "memory-tight",

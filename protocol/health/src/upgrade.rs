@@ -14,6 +14,16 @@ pub fn level_too_low(node: NodeId, level: u32) -> Finding {
     Finding { node: Some(node.0), ..Finding::new("feature-level-too-low", State::Unavailable, what, todo) }
 }
 
+/// The ID of [`access_converted`].
+pub const ACCESS_CONVERTED: &str = "access-converted";
+
+/// These entries of an access setting were stored by an earlier release, and `todo` says what has changed for them.
+pub fn access_converted(subject: &str, entries: &[String], todo: &str) -> Finding {
+    let what = format!("the upgrade to release 0.6.0 affects the access of {}", entries.join(", "));
+    let todo = format!("{todo}. After the upgrade is finished, any change of an entry ends its notice");
+    Finding { subject: subject.to_owned(), ..Finding::new(ACCESS_CONVERTED, State::Notice, what, todo) }
+}
+
 /// The hub's settings had no room for the migration of this setting.
 pub fn setting_not_migrated(setting: &str) -> Finding {
     let effect = if setting == "routing" {

@@ -5,7 +5,7 @@ pub const ACTIONS: &[(&str, &str)] = &[
     ("devices/read", "Read device and module identities, with their keys."),
     ("devices/write", "Create and change devices and modules."),
     ("devices/delete", "Delete devices and modules."),
-    ("twins/read", "Read and query twins."),
+    ("twins/read", "Read and query twins, also in the events that a route copies to a stream."),
     ("twins/write", "Change twins."),
     ("directMethods/invoke/action", "Invoke direct methods."),
     ("cloudToDeviceMessages/send/action", "Send cloud-to-device messages."),
@@ -16,7 +16,10 @@ pub const ACTIONS: &[(&str, &str)] = &[
     ("fileUpload/files/delete", "Delete uploaded files."),
     ("events/read", "Read telemetry over the Event Hubs endpoint and in the console."),
     ("events/send/action", "Send events over the Event Hubs endpoint."),
-    ("consumerGroups/write", "Reset and delete consumer groups."),
+    (
+        "consumerGroups/write",
+        "Reset and delete consumer groups. A Kafka client needs it only for the groups of other policies.",
+    ),
     ("statistics/read", "Read statistics and the cluster's status."),
     ("settings/read", "Read hub settings, with their keys, and the audit log."),
     ("settings/write", "Change hub settings."),
@@ -29,7 +32,7 @@ pub const ACTIONS: &[(&str, &str)] = &[
     ("mqtt/read", "List MQTT clients, sessions, retained messages and topic rules."),
     ("mqtt/write", "Change MQTT clients, sessions and topic rules."),
     ("mqtt/publish", "Publish MQTT messages over HTTPS."),
-    ("mqtt/listen", "Receive MQTT messages over HTTPS."),
+    ("mqtt/listen", "Receive MQTT messages over HTTPS, and see them in route tests and dead letters."),
     ("jobs/read", "See jobs."),
     ("jobs/write", "Create jobs. A job also needs the action for what it does."),
     ("jobs/delete", "Cancel jobs."),
@@ -59,7 +62,7 @@ pub const ACTIONS: &[(&str, &str)] = &[
 pub(crate) fn check(entry: &str) -> Result<(), String> {
     let name = entry.strip_prefix('!').unwrap_or(entry);
     let names = || ACTIONS.iter().map(|(name, _)| *name);
-    if names().any(|known| known == name) {
+    if entry == crate::access_lists::ALL || names().any(|known| known == name) {
         return Ok(());
     }
     Err(match names().find(|known| known.eq_ignore_ascii_case(name)) {
@@ -74,10 +77,10 @@ mod tests {
 
     #[test]
     fn misspelled_actions_are_refused() {
-        for entry in ["twins/read", "!functions/write", "directMethods/invoke/action", "!jobs/write"] {
+        for entry in ["*", "twins/read", "!functions/write", "directMethods/invoke/action", "!jobs/write"] {
             assert_eq!(check(entry), Ok(()), "{entry}");
         }
-        for entry in ["", "!", "read", "twins/*", "!function/write", "!!twins/read", "twins/read "] {
+        for entry in ["", "!", "!*", "read", "twins/*", "!function/write", "!!twins/read", "twins/read "] {
             assert!(check(entry).unwrap_err().contains("functions/write"), "{entry}");
         }
         assert!(check("!Settings/Write").unwrap_err().ends_with("use settings/write"));

@@ -2,6 +2,7 @@
 //!
 //! JSON Schema can't express the checks of single strings or the checks across fields, so the hub can still reject a value that
 //! matches it. The extension `x-order` gives a field's position in its declaration, because JSON objects have no order.
+//! `x-restriction` marks a field that keeps its value if it is omitted.
 
 use serde_json::{Map, Value, json};
 
@@ -38,6 +39,9 @@ impl Schema {
         }
         if self.is_read_only {
             schema["readOnly"] = true.into();
+        }
+        if self.is_restriction {
+            schema["x-restriction"] = true.into();
         }
         if self.is_concealed {
             schema["writeOnly"] = true.into();

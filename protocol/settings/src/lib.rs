@@ -16,6 +16,7 @@
 //! CONTRIBUTING.md has the recipe for a new setting. This crate does no I/O and enforces no setting.
 #![deny(missing_docs)]
 
+pub mod access_lists;
 pub mod actions;
 pub mod checks;
 pub mod definitions;
@@ -27,6 +28,7 @@ mod json_schema;
 pub mod macros;
 pub mod migration;
 mod problem;
+mod restrictions;
 mod schema;
 mod secrets;
 mod setting;

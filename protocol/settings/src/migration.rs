@@ -6,6 +6,8 @@
 //! An old value can be valid today, with another meaning. So the setting [`MIGRATED`] records the fields that were rewritten, and
 //! only these fields are rewritten in a file.
 //!
+//! The access settings changed their meaning at a level that a serving hub can be below, so `conversion` converts them on each read.
+//!
 //! Invariants:
 //! 1. The migration can be repeated after a crash between any two writes.
 //! 2. A step rewrites its own result no further.
@@ -13,7 +15,12 @@
 //! 4. Neither the record nor the text of an edit has a secret.
 
 mod bridges;
+mod connection_forms;
+mod conversion;
+#[cfg(test)]
+mod conversion_tests;
 mod policies;
+mod policy_forms;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +28,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
+use self::conversion::Conversion;
+pub use self::conversion::{Notice, converted_settings, current, notices, to_store, todays_form};
 use crate::Problem;
 use crate::definitions::mqtt_bridges::MQTT_BRIDGES;
 use crate::definitions::policies::POLICIES;
@@ -40,6 +49,22 @@ const STEPS: &[Step] = &[
     app_rule("settings.FLEETLINE_COMPATIBILITY", "FLEETLINE_COMPATIBILITY"),
     app_rule("settings.FLEETLINE_EVENT_HUB_NAME_FIRST", "FLEETLINE_EVENT_HUB_NAME_FIRST"),
     app_rule("compatibility", "FLEETLINE_COMPATIBILITY"),
+];
+
+/// All conversions, in the order in which a stored value is read.
+const CONVERSIONS: &[Conversion] = &[
+    policy_forms::MANAGE,
+    policy_forms::EACH_DEVICE,
+    policy_forms::NO_STREAMS,
+    policy_forms::ALL_DEVICES,
+    policy_forms::ALL_ACTIONS,
+    policy_forms::LISTED_TWINS,
+    policy_forms::LISTED_GROUPS,
+    policy_forms::LISTED_TOPICS,
+    policy_forms::ALL_DEVICES_OF_CA,
+    policy_forms::REFUSE_EMPTY_LISTS,
+    connection_forms::UNMATCHED_ADDRESSES,
+    connection_forms::VERIFICATION,
 ];
 
 /// A field that has selected the rules of a function app. The functions service needs its value to migrate the app's bindings.
@@ -158,7 +183,7 @@ pub fn pending(level: u32, stored: &dyn Fn(&str) -> Vec<u8>) -> Vec<(String, Vec
 
 /// Whether [`read_section`] can change the section with this name.
 pub fn has_steps(section: &str) -> bool {
-    STEPS.iter().any(|step| step.section == section)
+    STEPS.iter().any(|step| step.section == section) || conversion::converted_setting(section).is_some()
 }
 
 /// Migrates a section of a hub file, before it is validated. Returns the edits that make the file say the same.
@@ -172,5 +197,6 @@ pub fn read_section(section: &str, value: &mut Value, stored: &dyn Fn(&str) -> V
             edits.extend(edit.map(|edit| FileProblem::new(section, name, edit)));
         }
     }
+    edits.extend(conversion::read_section(section, value, &stored(section)));
     edits
 }

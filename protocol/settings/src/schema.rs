@@ -8,6 +8,7 @@ use fleetline_values::Unit;
 use serde_json::{Map, Value};
 
 use crate::form::{Field, Form, join};
+use crate::url_credentials;
 
 /// Validates a string. The error says what is expected, and doesn't repeat the field's name.
 pub type Check = fn(&str) -> Result<(), String>;
@@ -22,7 +23,11 @@ pub struct Schema {
     pub(crate) is_read_only: bool,
     pub(crate) is_pem: bool,
     pub(crate) is_concealed: bool,
-    pub(crate) is_url: bool,
+    /// For a string that can contain credentials: that string as tools show it.
+    pub(crate) redact: Option<fn(&str) -> String>,
+    pub(crate) is_restriction: bool,
+    /// For a list that restricts nothing while it is empty: how to lift the restriction on purpose.
+    pub(crate) how_to_lift: Option<&'static str>,
     /// For a key that signs tokens: whether a value is too short.
     pub(crate) is_short_key: Option<fn(&str) -> bool>,
     pub(crate) key: Option<&'static str>,
@@ -94,7 +99,9 @@ impl Schema {
             is_read_only: false,
             is_pem: false,
             is_concealed: false,
-            is_url: false,
+            redact: None,
+            is_restriction: false,
+            how_to_lift: None,
             is_short_key: None,
             key: None,
             unit: None,
@@ -179,9 +186,26 @@ impl Schema {
     }
 
     /// The string is a URL, whose credentials are secrets.
-    pub(crate) const fn url(mut self) -> Schema {
-        self.is_url = true;
+    pub(crate) const fn url(self) -> Schema {
+        self.redacted(url_credentials::hidden)
+    }
+
+    /// The string can contain secrets. Tools show the result of `redact`, and writing that result back keeps the stored string.
+    pub(crate) const fn redacted(mut self, redact: fn(&str) -> String) -> Schema {
+        self.redact = Some(redact);
         self
+    }
+
+    /// The field's default can grant more than its stored value, so an update that omits the field leaves it unchanged.
+    pub(crate) const fn restriction(mut self) -> Schema {
+        self.is_restriction = true;
+        self
+    }
+
+    /// A [`Schema::restriction`] whose empty list restricts nothing, so it can't be emptied. The error ends with `how_to_lift`.
+    pub(crate) const fn never_emptied(mut self, how_to_lift: &'static str) -> Schema {
+        self.how_to_lift = Some(how_to_lift);
+        self.restriction()
     }
 
     /// The secret signs tokens. A value for which `is_short` holds is refused, unless it is stored already.

@@ -4,7 +4,6 @@ use serde_json::{Map, Value};
 
 use crate::form::join;
 use crate::schema::{Kind, Property, Schema};
-use crate::url_credentials;
 
 impl Schema {
     pub(crate) fn is_secret(&self) -> bool {
@@ -19,15 +18,13 @@ impl Schema {
         required.any(|schema| schema.is_secret() || schema.requires_secret())
     }
 
-    fn has_url(&self) -> bool {
-        matches!(self.kind, Kind::Object { properties, .. } if properties.iter().any(|property| property.schema.is_url))
-    }
-
     pub(crate) fn remove_secrets(&self, value: &mut Value) {
         let given = match (self.kind, value) {
             (_, Value::Object(given)) => given,
-            (_, Value::String(url)) if self.is_url => {
-                *url = url_credentials::hidden(url);
+            (_, Value::String(text)) => {
+                if let Some(redact) = self.redact {
+                    *text = redact(text);
+                }
                 return;
             }
             (Kind::List { item, .. }, Value::Array(items)) => {
@@ -52,6 +49,44 @@ impl Schema {
         }
     }
 
+    fn has_redacted_field(&self) -> bool {
+        matches!(self.kind, Kind::Object { properties, .. } if properties.iter().any(|property| property.schema.redact.is_some()))
+    }
+
+    /// Replaces each string that is the redacted form of its stored string.
+    pub(crate) fn restore_redacted(&self, value: &mut Value, stored: &Value) {
+        match (self.kind, value, stored) {
+            (_, Value::String(text), Value::String(stored)) => {
+                if self.redact.is_some_and(|redact| *text == redact(stored)) {
+                    stored.clone_into(text);
+                }
+            }
+            // An item may have moved, so its old position merely comes first.
+            (Kind::List { item, .. }, Value::Array(items), Value::Array(stored))
+                if item.has_redacted_field() =>
+            {
+                for (index, value) in items.iter_mut().enumerate() {
+                    for stored in stored.get(index).into_iter().chain(stored) {
+                        item.restore_redacted(value, stored);
+                    }
+                }
+            }
+            (Kind::Map { item, .. }, Value::Object(given), _) => {
+                for (name, value) in given {
+                    item.restore_redacted(value, &stored[name.as_str()]);
+                }
+            }
+            (Kind::Object { properties, .. }, Value::Object(given), Value::Object(stored)) => {
+                for Property { field, schema } in properties {
+                    if let (Some(value), Some(stored)) = (field.value_in_mut(given), field.value_in(stored)) {
+                        schema.restore_redacted(value, stored);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
     /// Copies omitted secrets from `stored`. A required secret that isn't stored comes from `generate`, which gets its path.
     pub(crate) fn restore_secrets(
         &self,
@@ -60,28 +95,7 @@ impl Schema {
         path: &str,
         generate: &mut dyn FnMut(String) -> String,
     ) {
-        let given = match (self.kind, value) {
-            (_, Value::Object(given)) => given,
-            (_, Value::String(url)) if self.is_url => {
-                if let Some(stored) =
-                    stored.as_str().filter(|stored| url_credentials::stands_for(url, stored))
-                {
-                    stored.clone_into(url);
-                }
-                return;
-            }
-            // Only URLs can hold secrets in a list. An item may have moved, so its old position merely comes first.
-            (Kind::List { item, .. }, Value::Array(items)) if item.has_url() => {
-                for (index, value) in items.iter_mut().enumerate() {
-                    for stored in stored.get(index).into_iter().chain(stored.as_array().into_iter().flatten())
-                    {
-                        item.restore_secrets(value, stored, path, generate);
-                    }
-                }
-                return;
-            }
-            _ => return,
-        };
+        let Value::Object(given) = value else { return };
         match self.kind {
             Kind::Object { properties, .. } => {
                 for Property { field, schema } in properties {

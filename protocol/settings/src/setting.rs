@@ -9,7 +9,7 @@ use crate::form::Form;
 use crate::help::FieldHelp;
 use crate::problem::Problem;
 use crate::schema::Schema;
-use crate::{short_keys, url_credentials};
+use crate::{migration, short_keys, url_credentials};
 
 /// The declaration of a hub setting whose value deserializes into `T`.
 #[derive(derive_more::Debug)]
@@ -35,6 +35,7 @@ struct Rules {
     documented_name: &'static str,
     schema: Schema,
     check: fn(&Value, &mut Vec<Problem>),
+    check_change: fn(&Value, &Value, &mut Vec<Problem>),
     on_write: fn(&mut Value, &Value),
     levels: [Option<LevelRequirement>; LEVEL_REQUIREMENTS_MAX],
     initial: Option<&'static str>,
@@ -71,6 +72,7 @@ impl<T> Setting<T> {
             documented_name: name,
             schema,
             check: |_, _| {},
+            check_change: |_, _, _| {},
             on_write: |_, _| {},
             levels: [None; LEVEL_REQUIREMENTS_MAX],
             initial: None,
@@ -108,6 +110,12 @@ impl<T> Setting<T> {
     /// Adds a check across fields. It also runs on values that don't match the schema.
     pub const fn with_check(mut self, check: fn(&Value, &mut Vec<Problem>)) -> Setting<T> {
         self.rules.check = check;
+        self
+    }
+
+    /// Adds a check of a new value against the stored value, which is its second argument. It refuses deletions that would grant access.
+    pub const fn with_change_check(mut self, check: fn(&Value, &Value, &mut Vec<Problem>)) -> Setting<T> {
+        self.rules.check_change = check;
         self
     }
 
@@ -178,13 +186,17 @@ impl<T> Setting<T> {
     where
         T: DeserializeOwned + Default,
     {
-        if stored.is_empty() { Ok(T::default()) } else { serde_json::from_slice(stored) }
+        if stored.is_empty() {
+            Ok(T::default())
+        } else {
+            serde_json::from_slice(&migration::current(self.name, stored))
+        }
     }
 
     /// The stored bytes as the REST API returns them, with the defaults of missing fields. A verbatim setting without a
     /// value is `null`.
     pub fn to_json(&self, stored: &[u8]) -> Value {
-        match serde_json::from_slice::<Map<String, Value>>(stored) {
+        match serde_json::from_slice::<Map<String, Value>>(&migration::current(self.name, stored)) {
             Ok(object) => self.normalized(object.into()),
             // With `{}`, the required fields would count as missing already, and a first value could omit them.
             Err(_) if self.rules.is_verbatim => Value::Null,
@@ -193,7 +205,8 @@ impl<T> Setting<T> {
     }
 
     /// The value to store when a user replaces `current` with `value`, which has no [`Setting::new_problems`].
-    pub fn to_stored(&self, value: Value, current: &Value) -> Value {
+    pub fn to_stored(&self, mut value: Value, current: &Value) -> Value {
+        self.restore_omitted(&mut value, current);
         let mut value = self.normalized(value);
         (self.rules.on_write)(&mut value, current);
         value
@@ -231,6 +244,7 @@ impl<T> Setting<T> {
 
     /// The validation errors that the stored value doesn't have already. A field that an earlier release accepted therefore doesn't
     /// block changes to other fields. New signing keys must also be long enough, and new URLs must have their credentials.
+    /// No deletion may lift a restriction.
     pub fn new_problems(&self, value: &Value, stored: &Value) -> Vec<Problem> {
         let known = self.problems(stored);
         let is_new = |problem: &Problem| !known.iter().any(|known| known.is_like(problem));
@@ -239,6 +253,8 @@ impl<T> Setting<T> {
         let known = url_credentials::problems(&self.rules.schema, stored);
         let hidden = url_credentials::problems(&self.rules.schema, value);
         problems.extend(hidden.into_iter().filter(|problem| !known.contains(problem)));
+        self.rules.schema.report_emptied(value, stored, "", &mut problems);
+        (self.rules.check_change)(value, stored, &mut problems);
         problems
     }
 
@@ -252,20 +268,33 @@ impl<T> Setting<T> {
         short_keys::find(&self.rules.schema, value).into_iter().map(|(path, _)| path).collect()
     }
 
-    /// The value without its secrets. A credential inside a URL is replaced by [`url_credentials::REDACTED`].
+    /// The value without its secrets. A credential inside a URL or a header is replaced by [`url_credentials::REDACTED`].
     pub fn without_keys(&self, value: &Value) -> Value {
         let mut value = value.clone();
         self.rules.schema.remove_secrets(&mut value);
         value
     }
 
-    /// Fills in omitted secrets from `stored`. Required secrets that aren't stored come from `draw`, and their paths are returned.
+    /// Whether a top-level field restricts access, so that only an explicit value may change it.
+    pub fn is_restriction(&self, field: &str) -> bool {
+        self.rules.schema.has_restriction(field)
+    }
+
+    /// Fills in the omitted restrictions and the redacted credentials from `stored`.
+    pub fn restore_omitted(&self, value: &mut Value, stored: &Value) {
+        self.rules.schema.keep_restrictions(value, stored);
+        self.rules.schema.restore_redacted(value, stored);
+    }
+
+    /// Does [`Setting::restore_omitted`], and fills in omitted secrets. Required secrets that aren't stored come from `draw`, and
+    /// their paths are returned.
     pub fn complete(
         &self,
         value: &mut Value,
         stored: &Value,
         draw: &mut dyn FnMut() -> String,
     ) -> Vec<String> {
+        self.restore_omitted(value, stored);
         let mut generated = Vec::new();
         self.rules.schema.restore_secrets(value, stored, "", &mut |path| {
             generated.push(path);

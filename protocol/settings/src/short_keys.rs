@@ -63,7 +63,7 @@ mod tests {
     const BYTES_16: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 
     fn policies(name: &str, primary: &str, secondary: &str) -> Value {
-        let owner = json!({ "rights": ["registryWrite", "serviceConnect"], "primaryKey": BYTES_16, "secondaryKey": BYTES_16 });
+        let owner = json!({ "rights": ["manage"], "primaryKey": BYTES_16, "secondaryKey": BYTES_16 });
         json!({ "owner": owner, name: { "rights": ["serviceConnect"], "primaryKey": primary, "secondaryKey": secondary } })
     }
 

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fleetline_types::utc::format_time;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, TrustAnchor};
 use x509_parser::certificate::X509Certificate;
@@ -140,18 +141,25 @@ pub fn first_to_expire(pem: &str) -> Option<(String, i64)> {
     expiries.min_by_key(|(_, until)| *until)
 }
 
-/// Whether the proof of possession for the certificates in `old` also holds for those in `new`. Each new certificate must have one
-/// of the old keys, or be a CA that is signed with one of them.
-pub(crate) fn has_same_owner(old: &str, new: &str) -> bool {
-    let (old, new) = (certificates_in(old), certificates_in(new));
-    let (old, parsed) = (parse_all(&old), parse_all(&new));
-    let is_known = |ca: &X509Certificate<'_>| {
-        let mut keys = old.iter().map(|known| known.public_key());
-        keys.any(|key| {
-            key.raw == ca.public_key().raw || (ca.is_ca() && ca.verify_signature(Some(key)).is_ok())
-        })
-    };
-    !new.is_empty() && parsed.len() == new.len() && parsed.iter().all(is_known)
+/// Describes the certificates and revocation lists in a PEM text for people. `None` if the text is something else.
+pub(crate) fn summary(pem: &str) -> Option<String> {
+    if !pem.contains("-----BEGIN ") {
+        return None;
+    }
+    let time = |seconds: i64| format_time(u64::try_from(seconds).unwrap_or_default() * 1000);
+    let ders = certificates_in(pem);
+    let certificates = parse_all(&ders).into_iter().map(|ca| {
+        let until = time(ca.validity().not_after.timestamp());
+        format!("{}, expires {until}, serial {}", ca.subject(), ca.raw_serial_as_string())
+    });
+    let lists = lists_in(pem).unwrap_or_default();
+    let lists = lists.iter().filter_map(|der| parse_list(der).ok()).map(|list| {
+        let (issued, count) =
+            (time(list.last_update().timestamp()), list.iter_revoked_certificates().count());
+        format!("revocation list of {}, issued {issued}, {count} revoked", list.issuer())
+    });
+    let parts: Vec<String> = certificates.chain(lists).collect();
+    (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 /// The subjects of the certificates in `old` that `new` lacks. A renewal with the same subject and key counts as the same certificate.

@@ -201,7 +201,7 @@ fn text_keys_are_only_for_services() {
 /// The lockout check also runs on a value with unknown fields, which a node ignores.
 #[test]
 fn nobody_locks_everybody_out() {
-    let rights = json!(["registryWrite", "serviceConnect"]);
+    let rights = json!(["manage"]);
     for limit in
         [json!({"devices": ["a*"]}), json!({"actions": ["twins/read"]}), json!({"rights": [], "colour": 1})]
     {

@@ -112,6 +112,8 @@ pub enum Feature {
     // Level 6
     /// `{$body.NAME}` in the binding expressions of functions.
     BodyExpressions,
+    /// Documents count the records that the hub's own readers have missed. A full partition accepts them.
+    StoredLosses,
     /// A single cloud-to-device message can be withdrawn. Deleting an identity purges its messages, and keeps its feedback.
     CommandWithdrawal,
     /// The retention is a hub setting whose size can follow the disks. A stream with its own time but without its own size refuses
@@ -172,6 +174,7 @@ impl Feature {
             Feature::CommandWithdrawal
             | Feature::RetentionSetting
             | Feature::BodyExpressions
+            | Feature::StoredLosses
             | Feature::ExplicitAccess
             | Feature::WholeDeadLetters => 6,
         }

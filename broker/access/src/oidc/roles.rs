@@ -39,7 +39,7 @@ struct Row {
     actions: &'static [&'static str],
 }
 
-use Right::{DeviceConnect, RegistryRead, RegistryWrite, ServiceConnect};
+use Right::{DeviceConnect, Manage, RegistryRead, RegistryWrite, ServiceConnect};
 
 /// In the order of [`Role`].
 const ROWS: [Row; 11] = [
@@ -65,13 +65,13 @@ const ROWS: [Row; 11] = [
     Row {
         role: Role::Operator,
         name: "operator",
-        rights: &[RegistryRead, RegistryWrite, ServiceConnect],
+        rights: &[RegistryRead, RegistryWrite, ServiceConnect, Manage],
         actions: &["!settings/read", "!settings/write"],
     },
     Row {
         role: Role::Owner,
         name: "owner",
-        rights: &[RegistryRead, RegistryWrite, ServiceConnect, DeviceConnect],
+        rights: &[RegistryRead, RegistryWrite, ServiceConnect, DeviceConnect, Manage],
         actions: &[],
     },
     Row {
@@ -224,22 +224,22 @@ mod tests {
             (ServiceConnect, "cloudToDeviceMessages/send/action", "-++-+-----"),
             (ServiceConnect, "events/read", "+++----+-+"),
             (ServiceConnect, "events/send/action", "-++-----++"),
-            (RegistryWrite, "functions/write", "-++-------"),
+            (Manage, "functions/write", "-++-------"),
             (ServiceConnect, "jobs/read", "+++++-----"),
             (ServiceConnect, "jobs/write", "-++-+-----"),
             (ServiceConnect, "configurations/write", "-++-+-----"),
             (RegistryWrite, "rollouts/write", "-++-------"),
             (RegistryRead, "enrollments/read", "+++-------"),
             (ServiceConnect, "routes/read", "+++-------"),
-            (RegistryWrite, "routes/write", "-++-------"),
+            (Manage, "routes/write", "-++-------"),
             (ServiceConnect, "alarms/operate", "-++-------"),
-            (RegistryWrite, "streams/write", "-++-------"),
+            (Manage, "streams/write", "-++-------"),
             (ServiceConnect, "workflows/read", "+++-------"),
             (ServiceConnect, "workflows/content/read", "-++-------"),
-            (RegistryWrite, "workflows/operate", "-++-------"),
-            (RegistryWrite, "workflows/write", "-++-------"),
-            (RegistryWrite, "settings/read", "--+-------"),
-            (RegistryWrite, "settings/write", "--+-------"),
+            (Manage, "workflows/operate", "-++-------"),
+            (Manage, "workflows/write", "-++-------"),
+            (Manage, "settings/read", "--+-------"),
+            (Manage, "settings/write", "--+-------"),
         ];
         for (right, action, expected) in rows {
             let may = |row: &Row| row.role.policy().allows(right) && row.role.policy().covers_action(action);

@@ -21,7 +21,6 @@ use serde_json::json;
 pub use super::claims::SESSION_ISSUER as ISSUER;
 use super::claims::{self, SESSION_AUDIENCE};
 use super::roles::Role;
-use crate::policy::{Policy, Right};
 use crate::settings::AccessSettings;
 
 /// How long after the sign-in a session ends, including all renewals.
@@ -78,17 +77,15 @@ pub(super) struct SessionKey {
     setting_version: u64,
 }
 
-/// The primary and the secondary key. Only a policy with all permissions qualifies, so that its holder gains nothing by
+/// The primary and the secondary key. Only an administrator's policy qualifies, so that its holder gains nothing by
 /// forging a session.
 pub(super) fn keys(settings: &dyn AccessSettings) -> Vec<SessionKey> {
-    let may_do_all = |policy: &&Policy| {
-        policy.allows(Right::RegistryWrite)
-            && policy.allows(Right::ServiceConnect)
-            && policy.devices.is_empty()
-            && policy.covers_action("settings/write")
-    };
     let policies = settings.policies();
-    let policy = policies.get(OWNER_POLICY).into_iter().chain(policies.values()).find(may_do_all);
+    let policy = policies
+        .get(OWNER_POLICY)
+        .into_iter()
+        .chain(policies.values())
+        .find(|policy| policy.is_administrator());
     let secrets = policy.into_iter().flat_map(|policy| [&policy.primary_key, &policy.secondary_key]);
     let key = |secret: &String| {
         let secret = STANDARD.decode(secret.trim()).ok().filter(|secret| !secret.is_empty())?;

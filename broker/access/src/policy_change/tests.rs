@@ -1,7 +1,7 @@
 //! The gains and losses of policies, compared with the decisions of `authorize`.
 
 use proptest::prelude::*;
-use proptest::sample::{Index, subsequence};
+use proptest::sample::subsequence;
 use serde_json::json;
 
 use super::*;
@@ -33,12 +33,14 @@ fn gains_and_losses_name_their_devices_and_streams() {
         found.losses,
         ["policy app loses on the devices a plant-*: twins/read, sign in to the console"]
     );
-    assert!(found.emptied.is_empty() && found.warnings.is_empty());
+    assert!(found.warnings.is_empty());
 
     let found = change(json!({ "streams": ["orders", "returns"] }), json!({ "streams": ["ORDERS"] }));
     assert_eq!(
         found.losses,
-        ["policy app loses on the streams returns: events/read, events/send/action, statistics/read"]
+        [
+            "policy app loses on the streams returns: events/read, events/send/action, statistics/read, twins/read"
+        ]
     );
     assert!(found.gains.is_empty());
 
@@ -53,19 +55,6 @@ fn a_deleted_policy_loses_what_a_new_policy_gains() {
     let access = "on the whole hub: audit/read, sign in to the console";
     assert_eq!(compare("app", &Value::Null, &auditor).gains, [format!("policy app gains {access}")]);
     assert_eq!(compare("app", &auditor, &Value::Null).losses, [format!("policy app loses {access}")]);
-}
-
-#[test]
-fn a_list_is_emptied_only_if_it_then_covers_everything() {
-    let deployer =
-        |actions: &[&str]| json!({ "rights": ["registryWrite", "serviceConnect"], "actions": actions });
-    let found = change(deployer(&["functions/write"]), deployer(&["!functions/write"]));
-    assert_eq!(found.emptied, ["actions"]);
-    assert!(found.gains[0].contains("settings/read"), "{found:?}");
-    assert_eq!(change(json!({ "streams": ["*"] }), json!({})).emptied, ["streams"]);
-    assert_eq!(change(json!({ "devices": ["a"] }), json!({ "devices": [] })).emptied, ["devices"]);
-    assert!(change(json!({ "streams": ["a"] }), json!({ "devices": ["a"] })).emptied.is_empty());
-    assert!(change(json!({ "actions": ["!twins/read"] }), json!({})).emptied.is_empty());
 }
 
 #[test]
@@ -95,7 +84,10 @@ fn any_policy() -> impl Strategy<Value = Value> {
     let names: BTreeSet<&str> = names.copied().filter(|name| *name != "unsupported").collect();
     let actions: Vec<String> =
         names.iter().flat_map(|name| [(*name).to_owned(), format!("!{name}")]).collect();
-    let rights = subsequence(vec!["registryRead", "registryWrite", "serviceConnect", "deviceConnect"], 0..=4);
+    let rights = subsequence(
+        vec!["registryRead", "registryWrite", "serviceConnect", "deviceConnect", "manage"],
+        0..=5,
+    );
     let patterns = subsequence(vec!["*", "a*", "ab", "b"], 0..3);
     (rights, subsequence(actions, 0..4), patterns, any::<bool>()).prop_map(
         |(rights, actions, patterns, has_streams)| {
@@ -139,24 +131,6 @@ fn assert_gains_are_named(old: &Value, new: &Value) -> Result<bool, TestCaseErro
 }
 
 proptest! {
-    /// `refuseEmptyLists` refuses exactly the changes with an emptied list, and otherwise their gains are the warning.
-    #[test]
-    fn removing_a_granted_entry_gains_nothing_unless_a_list_is_reported(old in any_policy(), pick in any::<Index>()) {
-        let mut entries = Vec::new();
-        for field in ["rights", "actions", "devices", "streams"] {
-            let items = old[field].as_array().into_iter().flatten().enumerate();
-            entries.extend(items.filter(|(_, item)| !item.as_str().unwrap().starts_with('!')).map(|(at, _)| (field, at)));
-        }
-        if !entries.is_empty() {
-            let (field, at) = *pick.get(&entries);
-            let mut new = old.clone();
-            new[field].as_array_mut().unwrap().remove(at);
-            if assert_gains_are_named(&old, &new)? {
-                prop_assert_eq!(compare("app", &old, &new).emptied, [field]);
-            }
-        }
-    }
-
     #[test]
     fn every_gain_of_any_change_is_named(old in any_policy(), new in any_policy()) {
         let has_gained = assert_gains_are_named(&old, &new)?;

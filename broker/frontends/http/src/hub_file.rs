@@ -66,8 +66,6 @@ struct Outcome {
     leftovers: usize,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     access: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    surprises: Vec<String>,
 }
 
 /// The service that answers these requests.
@@ -109,22 +107,17 @@ impl HubFileApi {
         let permit = self.files.clone().acquire_owned().await.map_err(internal)?;
         let file = File::read(&mut request).await?;
         let mut context = self.context(&request, file.allows_short_keys).await?;
-        context.allows_all = file.allows_all;
         context.principal = context.current_caller().await?;
         let mut planned = planning::plan(&context, file).await?;
         let mut warnings = std::mem::take(&mut planned.warnings);
         let (adopted, leftovers) = (planned.tracking.adoptions.len(), planned.tracking.leftovers);
-        let (access, surprises) =
-            (std::mem::take(&mut planned.access), std::mem::take(&mut planned.surprises));
+        let access = std::mem::take(&mut planned.access);
         if !writes
             || !planned.has_work()
             || !planned.report.problems.is_empty()
             || !planned.report.uploads.is_empty()
         {
-            return respond(
-                &Outcome { report: planned.report, adopted, leftovers, access, surprises },
-                &warnings,
-            );
+            return respond(&Outcome { report: planned.report, adopted, leftovers, access }, &warnings);
         }
         planned.report.changes.clear();
         // A task finishes even if the caller disconnects, so each new resource gets its claim.
@@ -139,7 +132,7 @@ impl HubFileApi {
         });
         let (report, warning) = task.await.map_err(internal)??;
         warnings.extend(warning);
-        respond(&Outcome { report, adopted, leftovers, access, surprises }, &warnings)
+        respond(&Outcome { report, adopted, leftovers, access }, &warnings)
     }
 
     async fn export(self: Arc<Self>, request: RestRequest) -> RestResult {

@@ -21,6 +21,7 @@
 #![deny(missing_docs)]
 
 mod access_change;
+mod access_gains;
 mod audit_log;
 mod authentication;
 mod body;

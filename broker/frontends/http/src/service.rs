@@ -2,7 +2,6 @@
 //! queries.
 
 mod bulk;
-mod ca_proof_of_possession;
 mod cloud_to_device;
 pub(super) mod device_scopes;
 mod digital_twins;

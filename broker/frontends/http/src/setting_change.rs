@@ -3,19 +3,21 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use fleetline_access::ip_filter::Access;
 use fleetline_access::peer::PeerInfo;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::settings::HubSettings;
 use fleetline_settings::definitions::access::ACCESS;
 use fleetline_settings::definitions::alarm_rules::{ALARM_RULES, AlarmRule};
+use fleetline_settings::definitions::app_sign_in::APP_SIGN_IN;
 use fleetline_settings::definitions::routing::{self, ROUTING};
 use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
-use fleetline_settings::{LevelRequirement, Setting};
+use fleetline_settings::{Problem, Setting};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-/// The complete form of a valid `value`, with which `caller` replaces the setting's value in `settings`. Store it [`at_level`],
+/// The complete form of a valid `value`, with which `caller` replaces the setting's value in `settings`. Store it with [`to_store`],
 /// and only if the setting still has its version in `settings`.
 pub(crate) fn prepare(
     hub: &dyn DeviceHub,
@@ -26,12 +28,11 @@ pub(crate) fn prepare(
 ) -> Result<Value, String> {
     let current = settings.json(setting);
     let mut value = setting.to_stored(value, &current);
-    let level = hub.feature_level();
     if setting.name == ROUTING.name {
         routing::stamp(&mut value, &current, hub.now_ms());
         routing::stamp_created(&mut value, &current, settings.version(setting));
     }
-    check_feature_level(level, setting, &at_level(level, setting, &value))?;
+    to_store(hub, settings, setting, &value)?;
     if setting.name == ACCESS.name {
         check_caller_stays_allowed(caller, &value)?;
     }
@@ -39,6 +40,24 @@ pub(crate) fn prepare(
         check_no_stream_is_hidden(settings, &value, &current)?;
     }
     Ok(value)
+}
+
+/// An error for each app that `value` would make public by dropping its sign-in. `is_deleted` names the apps that go too.
+pub(crate) fn published_apps(
+    settings: &HubSettings,
+    setting: &Setting,
+    value: &Value,
+    is_deleted: impl Fn(&str) -> bool,
+) -> Vec<Problem> {
+    if setting.name != APP_SIGN_IN.name {
+        return Vec::new();
+    }
+    let text = "without this entry, the app would be open to everyone. To lock everyone out, set allow to []. To make the app \
+                public, first set required to false";
+    let removed =
+        settings.get(&APP_SIGN_IN).iter().filter(|(app, rule)| rule.required && value.get(*app).is_none());
+    let published = removed.filter(|(app, _)| settings.has_app_with_sign_in(app) && !is_deleted(app));
+    published.map(|(app, _)| Problem::new(app, text)).collect()
 }
 
 /// The warnings about the alarm rules that a change adds or edits. Other settings have none.
@@ -55,8 +74,19 @@ pub(crate) fn rule_warnings(setting: &Setting, current: &Value, value: &Value) -
     warnings
 }
 
+/// The bytes that replace the setting's value in `settings` with a value from [`prepare`].
+pub(crate) fn to_store(
+    hub: &dyn DeviceHub,
+    settings: &HubSettings,
+    setting: &Setting,
+    value: &Value,
+) -> Result<Bytes, String> {
+    let level = hub.feature_level();
+    settings.to_store(setting, &at_level(level, setting, value), level)
+}
+
 /// `value` without the fields that need a higher feature level and have their default. Readers fill these in again.
-pub(crate) fn at_level(level: u32, setting: &Setting, value: &Value) -> Value {
+fn at_level(level: u32, setting: &Setting, value: &Value) -> Value {
     let is_allowed = |value: Value| setting.unmet_level(&value, level).is_none();
     let mut value = value.clone();
     if let Some(fields) = value.as_object_mut()
@@ -67,16 +97,6 @@ pub(crate) fn at_level(level: u32, setting: &Setting, value: &Value) -> Value {
             .retain(|name, field| defaults.get(name) != Some(&*field) || is_allowed(json!({ name: field })));
     }
     value
-}
-
-fn check_feature_level(current: u32, setting: &Setting, value: &Value) -> Result<(), String> {
-    let Some(LevelRequirement { level, feature, .. }) = setting.unmet_level(value, current) else {
-        return Ok(());
-    };
-    Err(format!(
-        "{feature} need feature level {level}, and this cluster is at level {current}: run `fleetline cluster upgrade` to see \
-         when it rises"
-    ))
 }
 
 fn check_caller_stays_allowed(caller: SocketAddr, access: &Value) -> Result<(), String> {
@@ -103,6 +123,7 @@ fn check_no_stream_is_hidden(
 
 #[cfg(test)]
 mod tests {
+    use fleetline_settings::LevelRequirement;
     use fleetline_settings::definitions::group_expiry::GROUP_EXPIRY;
     use fleetline_types::FEATURE_LEVEL;
 
@@ -117,7 +138,7 @@ mod tests {
         });
         let stored = |level, seconds: u64| {
             let value = at_level(level, &setting, &json!({ "idleSeconds": seconds }));
-            check_feature_level(level, &setting, &value).map(|()| value)
+            HubSettings::default().to_store(&setting, &value, level).map(|_| value)
         };
         assert_eq!(stored(FEATURE_LEVEL - 1, 0), Ok(json!({})));
         assert!(stored(FEATURE_LEVEL - 1, 60).unwrap_err().starts_with("idle times need feature level"));

@@ -38,7 +38,7 @@ async fn handle(client: Client<'_>, header: &RequestHeader, request: Request) ->
         policy: login.policy(),
         may_use_groups: login.principal.may(Action::ReadEvents, Resource::AnyStream),
         is_restricted: !login.principal.may(Action::ReadEvents, Resource::Hub),
-        is_observer: login.principal.is_excluded_from("consumerGroups/write"),
+        is_observer: !login.principal.may(Action::WriteKafkaGroups, Resource::Hub),
         may_read: &may_read,
     };
     client.front.groups.handle(&caller, header, request).await
@@ -114,7 +114,7 @@ async fn begin(
     action: &'static str,
     group: &str,
 ) -> Result<AuditTrail, ErrorCode> {
-    // Every consumer may delete groups, and must not be able to push the hub's changes out of the log.
+    // Every consumer may delete its own groups, and must not be able to push the hub's changes out of the log.
     let mut trail = client.audit_trail(Kind::Devices, action, group);
     let principal = Ok(client.login.principal.clone());
     let Err(denied) = trail.decide(principal, Action::ReadEvents, Resource::AnyStream).await else {

@@ -17,6 +17,7 @@ use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::{Hub, Metadata};
 use fleetline_partition::HubTime;
 use fleetline_raft_driver::Driver;
+use fleetline_settings::migration;
 use fleetline_telemetry::definitions::DEFINITIONS;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -216,6 +217,11 @@ impl Health {
         found.extend(self.hub_file.lock().iter().cloned().map(of_service));
         found
             .extend(level_rise::unmigrated(&self.control.view()).map(fleetline_health::setting_not_migrated));
+        for name in migration::converted_settings() {
+            for notice in migration::notices(name, &self.control.view().hub_value(name)) {
+                found.push(fleetline_health::access_converted(&notice.subject, &notice.entries, notice.text));
+            }
+        }
 
         self.record_gauges();
         let gauges = (self.gauges)();

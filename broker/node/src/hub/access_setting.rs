@@ -23,9 +23,7 @@ pub(super) async fn call(
         return Err(HubError::Invalid(problem.to_string()));
     }
     let value = ACCESS.to_stored(value, &current);
-    if let Some(needed) = ACCESS.unmet_level(&value, devices.feature_level()) {
-        return Err(HubError::Invalid(format!("{} need feature level {}", needed.feature, needed.level)));
-    }
-    devices.put_setting(ACCESS.name, value.to_string().into(), version).await?;
+    let stored = settings.to_store(&ACCESS, &value, devices.feature_level()).map_err(HubError::Invalid)?;
+    devices.put_setting(ACCESS.name, stored, version).await?;
     Ok(json!({ "version": version + 1, "value": value }))
 }

@@ -7,6 +7,8 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use fleetline_access::policy::Policy;
+use fleetline_settings::definitions::policies::POLICIES;
+use fleetline_settings::migration;
 
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, FrontPorts};
@@ -102,7 +104,8 @@ impl DataDir {
         let policies: BTreeMap<String, Policy> = if hub.policies.is_empty() {
             BTreeMap::new()
         } else {
-            serde_json::from_slice(&hub.policies).map_err(|error| NodeError::data(&path, error))?
+            serde_json::from_slice(&migration::current(POLICIES.name, &hub.policies))
+                .map_err(|error| NodeError::data(&path, error))?
         };
         let string = |(name, policy): (&String, &Policy)| {
             let key = &policy.primary_key;

@@ -75,9 +75,9 @@ impl Provisioning {
         let settings = self.devices.settings();
         let issuer =
             settings.get(&ISSUERS).get(name).ok_or_else(|| failed("it is not in the setting issuers"))?;
-        let authority = settings.authorities.get(name).filter(|authority| authority.verified);
+        let authority = settings.authorities.get(name).filter(|authority| !authority.inactive);
         let authority =
-            authority.ok_or_else(|| failed("it is not a verified CA in the setting authorities"))?;
+            authority.ok_or_else(|| failed("it is not an active CA in the setting authorities"))?;
         let signer =
             Signer::new(&authority.pem, &issuer.key, self.now_secs()).map_err(|problem| failed(&problem))?;
         if !authority.covers_device(&attested.device_id) {

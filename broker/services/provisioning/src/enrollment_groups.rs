@@ -85,7 +85,7 @@ fn ca_groups(group: &Arc<Enrollment>, settings: &HubSettings) -> Vec<CaGroup> {
     let own =
         own.filter_map(|own| Some((TrustedCa::new(&to_pem(own.certificate.as_ref()?), "").ok()?, None)));
     let referenced = x509.ca_references.iter().flat_map(|pair| pair.iter()).filter_map(|name| {
-        let authority = settings.authorities.get(name).filter(|authority| authority.verified)?;
+        let authority = settings.authorities.get(name).filter(|authority| !authority.inactive)?;
         Some((TrustedCa::new(&authority.pem, &authority.crl).ok()?, Some(authority.clone())))
     });
     own.chain(referenced)

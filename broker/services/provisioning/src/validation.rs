@@ -170,9 +170,9 @@ impl Provisioning {
 
 fn check_reference(settings: &HubSettings, name: &str) -> Result<(), DpsError> {
     match settings.authorities.get(name) {
-        Some(authority) if authority.verified => Ok(()),
+        Some(authority) if !authority.inactive => Ok(()),
         Some(_) => Err(DpsError::invalid(format!(
-            "caReferences: the CA {name} is not verified: run `fleetline hub verify-ca {name}`"
+            "caReferences: the CA {name} is inactive: store its certificate again in the setting authorities"
         ))),
         None => Err(DpsError::invalid(format!("caReferences: the setting authorities has no CA {name:?}"))),
     }

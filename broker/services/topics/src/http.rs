@@ -390,10 +390,9 @@ fn difference(name: &str, before: Option<&Client>, now: &Client) -> Vec<String> 
     let section = |client: &Client| json!({ name: client.to_json() });
     let changes =
         hub_file::difference(&MQTT_CLIENTS, &before.map(section).unwrap_or_default(), &section(now));
-    let has_new_login =
-        before.is_some_and(|before| before.row.credentials_digest() != now.row.credentials_digest());
-    let credentials = has_new_login.then(|| "credentials: changed".to_owned());
-    changes.iter().flat_map(|change| change.audit_lines(true)).chain(credentials).collect()
+    let has_new_password = before.is_some_and(|before| before.row.password != now.row.password);
+    let password = has_new_password.then(|| "credentials: changed".to_owned());
+    changes.iter().flat_map(|change| change.audit_lines(true)).chain(password).collect()
 }
 
 fn shown(name: &str, client: &Client) -> Value {

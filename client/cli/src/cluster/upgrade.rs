@@ -4,15 +4,20 @@ use std::collections::BTreeMap;
 
 use fleetline_client::model::{ClusterChange, Release};
 use fleetline_client::{Admin, NodeId, NodeRelease};
-use fleetline_types::LEVEL_MIN;
+use fleetline_types::{Feature, LEVEL_MIN};
 use serde_json::{Value, json};
 
-use super::UpgradeStep;
 use super::availability_check::Survey;
-use crate::CliError;
+use super::{UpgradeStep, upgrade_notices};
 use crate::output::Format;
+use crate::{CliError, ContextArgs};
 
-pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>, format: Format) -> Result<(), CliError> {
+pub(super) async fn run(
+    context: &ContextArgs,
+    admin: &Admin,
+    step: Option<UpgradeStep>,
+    format: Format,
+) -> Result<(), CliError> {
     let upgrade = Upgrade::of(admin.releases().await?);
     if step == Some(UpgradeStep::Finish) {
         let to = upgrade.known_by_all()?;
@@ -30,6 +35,12 @@ pub(super) async fn run(admin: &Admin, step: Option<UpgradeStep>, format: Format
             return Ok(());
         }
         upgrade.check_complete()?;
+    }
+    if !Feature::ExplicitAccess.is_enabled_at(upgrade.level) {
+        let is_upgraded =
+            |node: &Node| node.version.is_some() && Feature::ExplicitAccess.is_enabled_at(node.knows);
+        let upgraded = upgrade.nodes.iter().find(|(_, node)| is_upgraded(node)).map(|(id, _)| *id);
+        upgrade_notices::print(context, admin, upgraded).await;
     }
     let busy = Survey::take(admin).await?.obstacle(None);
     if !format.print_json(&upgrade.json(busy.as_deref())) {

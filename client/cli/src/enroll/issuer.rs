@@ -1,27 +1,26 @@
 //! `fleetline enroll issuer`: sets up a CA that issues certificates to registering devices.
 //!
-//! The command adds the CA to the setting `authorities`, proves possession of its key, and stores that key in the setting
-//! `issuers`. It stores a generated key first, so that it can continue after an interruption.
+//! The command adds the CA to the setting `authorities`, and stores its key in the setting `issuers`.
+//! It stores a generated key first, so that it can continue after an interruption.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use fleetline_settings::definitions::authorities::AUTHORITIES;
+use fleetline_settings::definitions::authorities::{AUTHORITIES, INACTIVE};
 use fleetline_settings::definitions::issuers::ISSUERS;
 use fleetline_values::Unit;
-use http::Method;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyPair, KeyUsagePurpose,
     date_time_ymd,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 use x509_parser::pem::Pem;
 
 use crate::CliError;
 use crate::client_certificates::generate_key;
-use crate::hub_settings::{Stored, read, settled, write};
-use crate::rest::{Call, Rest};
+use crate::hub_settings::{read, write};
+use crate::rest::Rest;
 use crate::user_files::read_file;
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -58,12 +57,10 @@ pub(super) async fn run(rest: &mut Rest, args: &IssuerArgs) -> Result<String, Cl
     write(rest, &ISSUERS.untyped(), &issuers, &value).await?;
     let mut value = authorities.value.clone();
     value[name]["pem"] = certificate.as_str().into();
-    write(rest, &AUTHORITIES, &authorities, &value).await?;
-
-    let Stored { value, version } = read(rest, &AUTHORITIES).await?;
-    if value[name]["verified"] != json!(true) {
-        prove_possession(rest, name, &certificate, key, version).await?;
+    if let Some(fields) = value[name].as_object_mut() {
+        fields.remove(INACTIVE);
     }
+    write(rest, &AUTHORITIES, &authorities, &value).await?;
     Ok(format!("{name} issues certificates to the devices of enrollments with `--issuer {name}`"))
 }
 
@@ -114,25 +111,6 @@ fn generate_ca(name: &str, key: &KeyPair) -> Result<String, CliError> {
     Ok(params.self_signed(key).map_err(failed)?.pem())
 }
 
-/// Does what `fleetline hub verify-ca` lets a user do by hand. Each step raises the `version` of the setting.
-async fn prove_possession(
-    rest: &mut Rest,
-    name: &str,
-    certificate: &str,
-    key: KeyPair,
-    version: u64,
-) -> Result<(), CliError> {
-    let call = |step| Call::new(Method::POST, &["hub", "authorities", name, step]);
-    let answer = rest.call(call("code")).await?.json()?;
-    settled(rest, &AUTHORITIES, version + 1).await;
-    let issuer = Issuer::from_ca_cert_pem(certificate, key).map_err(failed)?;
-    let params = named(answer["code"].as_str().unwrap_or_default());
-    let proof = params.signed_by(&generate_key().map_err(failed)?, &issuer).map_err(failed)?;
-    rest.call(call("verify").bytes(proof.pem().into())).await?;
-    settled(rest, &AUTHORITIES, version + 2).await;
-    Ok(())
-}
-
 fn named(common_name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -146,6 +124,8 @@ fn failed(error: rcgen::Error) -> CliError {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn args() -> IssuerArgs {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use fleetline_hubfile::entry_path;
 use fleetline_saved::escape;
-use fleetline_settings::definitions::authorities::AUTHORITIES;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::hub_file::{EntryName, Report};
 use http::{Method, StatusCode};
@@ -16,9 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use super::parts::{OutdatedLine, Parts};
 use super::sources::{self, SOURCE, blocking};
+use crate::CliError;
 use crate::functions::pack;
 use crate::rest::{Call, Rest, refused};
-use crate::{CliError, preview};
 
 /// The owner of entries if none is named.
 pub(super) const DEFAULT_OWNER: &str = "default";
@@ -36,7 +35,6 @@ pub struct ApplyOptions {
     pub(super) adopt: bool,
     pub(super) forget: bool,
     pub(super) allows_short_keys: bool,
-    pub(super) allows_all: bool,
     pub(super) owner: String,
     pub(super) scratch: PathBuf,
 }
@@ -50,7 +48,6 @@ impl ApplyOptions {
             adopt: false,
             forget: false,
             allows_short_keys: false,
-            allows_all: false,
             owner: DEFAULT_OWNER.to_owned(),
             scratch,
         }
@@ -114,8 +111,6 @@ struct Outcome {
     counts: Counts,
     #[serde(default)]
     access: Vec<String>,
-    #[serde(default)]
-    surprises: Vec<String>,
 }
 
 /// A hub file with its secrets and its apps.
@@ -129,8 +124,6 @@ pub struct LoadedFile {
     warnings: Vec<String>,
     /// Who gains and who loses access, from the last response.
     pub(super) access: Vec<String>,
-    /// The warnings of the last response that a person should confirm.
-    surprises: Vec<String>,
     outdated: Vec<OutdatedLine>,
 }
 
@@ -152,7 +145,7 @@ impl LoadedFile {
                 escape::line(&path.to_string_lossy())
             );
         }
-        let (warnings, access, surprises) = Default::default();
+        let (warnings, access) = Default::default();
         Ok(LoadedFile {
             sections: parts.sections(),
             outdated: parts.removed_fields(),
@@ -160,7 +153,6 @@ impl LoadedFile {
             counts: Counts::default(),
             warnings,
             access,
-            surprises,
         })
     }
 
@@ -216,26 +208,6 @@ impl LoadedFile {
         })
     }
 
-    /// At a terminal, asks first if the file would widen access by emptying a list, or lock out the devices of a CA.
-    pub(super) async fn confirm_at_terminal(
-        &mut self,
-        rest: &mut Rest,
-        options: &ApplyOptions,
-    ) -> Result<(), CliError> {
-        let changes_access =
-            [POLICIES.name, AUTHORITIES.name].iter().any(|name| self.sections.contains_key(*name));
-        if options.dry_run || !changes_access || !preview::is_at_terminal() {
-            return Ok(());
-        }
-        let plan = self.send(rest, &options.clone().dry_run()).await;
-        // Applying the file reports its errors.
-        if !plan.is_ok_and(|plan| plan.problems.is_empty()) || self.surprises.is_empty() {
-            return Ok(());
-        }
-        self.surprises.iter().for_each(|surprise| progress!("warning: {}", escape::line(surprise)));
-        preview::ask()
-    }
-
     async fn send(&mut self, rest: &mut Rest, options: &ApplyOptions) -> Result<Report, ApplyError> {
         let call = if options.dry_run {
             Call::new(Method::POST, &["hub", "plan"]).reads()
@@ -249,11 +221,10 @@ impl LoadedFile {
             "adopt": options.adopt,
             "forget": options.forget,
             "allowShortKeys": options.allows_short_keys,
-            "allowAll": options.allows_all,
         });
-        let WithWarnings::<Outcome> { body: Outcome { report, counts, access, surprises }, warnings } =
+        let WithWarnings::<Outcome> { body: Outcome { report, counts, access }, warnings } =
             request(rest, call.json(&body)).await?;
-        (self.counts, self.access, self.surprises) = (counts, access, surprises);
+        (self.counts, self.access) = (counts, access);
         self.warnings = warnings.iter().map(|warning| escape::line(warning).into_owned()).collect();
         self.outdated = self.parts.outdated(&report.outdated);
         self.warnings.extend(self.outdated.iter().map(ToString::to_string));

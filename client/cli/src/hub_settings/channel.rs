@@ -4,16 +4,15 @@
 //! certificate instead, so that an administrator can undo those rules.
 
 use fleetline_client::Admin;
-use fleetline_saved::escape;
 use fleetline_settings::Setting;
 use fleetline_settings::definitions::access::ACCESS;
-use http::{Method, StatusCode};
+use http::Method;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::{Stored, place, read, settled};
-use crate::rest::{Call, Rest, refused};
-use crate::{CliError, ContextArgs, preview};
+use crate::rest::{Call, Rest};
+use crate::{CliError, ContextArgs};
 
 /// The way in which a setting was read.
 pub(super) enum Channel {
@@ -56,41 +55,22 @@ impl Channel {
         Ok(opened)
     }
 
-    /// Replaces a version of the setting. At a terminal, it asks first if the hub finds the change surprising.
+    /// Replaces a version of the setting.
     pub(super) async fn store(
         &self,
         rest: &mut Rest,
         setting: &Setting,
         Stored { value, version }: &Stored,
-        allows_all: bool,
     ) -> Result<Effects, CliError> {
         if let Channel::Native(admin) = self {
             admin.set_access_setting(&value.to_string(), *version).await?;
             return Ok(Effects::default());
         }
-        let mut call = Call::new(Method::PUT, &place(setting))
+        let call = Call::new(Method::PUT, &place(setting))
             .query("report", "true")
             .json(value)
             .if_match(&version.to_string())?;
-        if allows_all {
-            call = call.query("allowAll", "true");
-        }
-        let reply = if preview::is_at_terminal() {
-            let question = call.clone().query("ask", "true");
-            let (status, reply) = rest.answer(&question).await?;
-            if status == StatusCode::CONFLICT {
-                let text = question.error_text(status, &reply);
-                progress!("warning: {}", escape::text(&text));
-                preview::ask()?;
-                rest.call(call).await?
-            } else if status.is_success() {
-                reply
-            } else {
-                return Err(refused(&question, status, &reply.headers, &reply.body));
-            }
-        } else {
-            rest.call(call).await?
-        };
+        let reply = rest.call(call).await?;
         settled(rest, setting, version + 1).await;
         Ok(serde_json::from_slice(&reply.body).unwrap_or_default())
     }

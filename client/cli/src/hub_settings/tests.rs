@@ -12,11 +12,7 @@ struct Tool {
 }
 
 fn parse(words: &[&str]) -> Result<HubNounCommand, String> {
-    let noun = if ["verify-ca", "rotate-key", "top"].contains(&words[0]) {
-        &["hub"][..]
-    } else {
-        &["hub", "settings"]
-    };
+    let noun = if ["rotate-key", "top"].contains(&words[0]) { &["hub"][..] } else { &["hub", "settings"] };
     let tool = Tool::try_parse_from(noun.iter().chain(words)).map_err(|error| error.to_string())?;
     Ok(tool.hub.command)
 }
@@ -28,7 +24,7 @@ async fn done(rest: &mut Rest, words: &[&str]) -> Result<String, CliError> {
 }
 
 const POLICIES: &str =
-    r#"{"owner":{"rights":["registryWrite","serviceConnect"],"primaryKey":"a2V5","secondaryKey":"b2xk"}}"#;
+    r#"{"owner":{"rights":["registryWrite","manage"],"primaryKey":"a2V5","secondaryKey":"b2xk"}}"#;
 const ACCESS: &str = r#"{"ipRules":[],"tls13Only":false,"hostNames":["old"]}"#;
 
 fn stored(text: &str) -> FakeResponse {
@@ -72,7 +68,7 @@ async fn there_and_back() {
     assert_eq!(put.line, "PUT /hub/settings/policies?api-version=2021-04-12&report=true");
     assert_eq!(put.header("if-match"), "\"4\"");
     let mut expected: Value = serde_json::from_str(POLICIES).unwrap();
-    expected["owner"]["rights"] = json!(["registryWrite", "deviceConnect", "serviceConnect"]);
+    expected["owner"]["rights"] = json!(["registryWrite", "deviceConnect", "manage"]);
     assert_eq!(put.json(), expected);
 }
 
@@ -103,9 +99,10 @@ async fn parts() {
         ),
         (
             ACCESS,
-            &["access", "hostNames=", "--remove", "ipRules"],
-            json!({"tls13Only": false, "hostNames": []}),
+            &["access", "hostNames=", "tls13Only=true"],
+            json!({"ipRules": [], "tls13Only": true, "hostNames": []}),
         ),
+        (ACCESS, &["access", "--remove", "hostNames"], json!({"ipRules": [], "tls13Only": false})),
         (
             ACCESS,
             &["access", r#"ipRules=[{"mask": "::/0", "allow": true}]"#],
@@ -173,6 +170,7 @@ async fn mistakes() {
             &["access", "tls13=true"],
             "access can't have \"tls13\"\nhint: `fleetline hub settings show access --form`",
         ),
+        ("", &["access", "--remove", "ipRules"], "ipRules can't be removed"),
         ("", &["access", "ipRules={"], "ipRules: line 1, column 1: it ends too early"),
         ("", &["alarm-rules", "quiet.silentfor=1m"], "quiet.silentfor: expected a JSON object; if you meant"),
         ("", &["access", "/gone.json"], "/gone.json can't be read"),
@@ -197,26 +195,6 @@ fn forms() {
         assert!(text.contains(setting.purpose) && text.ends_with(setting.example), "{text}");
         assert!(text.lines().all(|line| !line.ends_with(' ')), "{text}");
     }
-}
-
-/// A code is drawn and shown with what to do; the signed certificate is sent as it is.
-#[tokio::test]
-async fn authorities_are_proved() {
-    let pem = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(pem.path(), "\u{feff}-----BEGIN").unwrap();
-    let mut hub =
-        FakeHub::start(vec![fake_response(200, r#"{"code":"AB12"}"#), fake_response(204, "")]).await;
-    let mut rest = hub.rest();
-    let output = done(&mut rest, &["verify-ca", "plant"]).await.unwrap();
-    assert!(
-        output.contains("-subj /CN=AB12") && output.ends_with("fleetline hub verify-ca plant proof.pem"),
-        "{output}"
-    );
-    assert_eq!(hub.asked().await.line, "POST /hub/authorities/plant/code?api-version=2021-04-12");
-    done(&mut rest, &["verify-ca", "plant", pem.path().to_str().unwrap()]).await.unwrap();
-    let asked = hub.asked().await;
-    assert_eq!(asked.line, "POST /hub/authorities/plant/verify?api-version=2021-04-12");
-    assert_eq!(asked.body, b"-----BEGIN");
 }
 
 /// The loudest devices stand in a table.

@@ -195,7 +195,7 @@ fn ten_thousand_devices() {
 fn three_nodes_start_with_the_same_file() {
     let directory = tempfile::tempdir().unwrap();
     let owner = "policies:\n  iothubowner:\n    primaryKey: { $env: OWNER_KEY }\n    \
-                 rights: [registryRead, registryWrite, serviceConnect, deviceConnect]\n";
+                 rights: [registryRead, registryWrite, serviceConnect, deviceConnect, manage]\n";
     let layout =
         layout_with(directory.path(), &manual_example(directory.path()).replace("policies:\n", owner));
     let (cluster, _) =

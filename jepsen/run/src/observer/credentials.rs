@@ -271,7 +271,7 @@ impl Secret {
             setting["accessKeys"][field] = key.into();
         } else {
             if setting[POLICY].is_null() {
-                let rights = ["registryWrite", "serviceConnect"];
+                let rights = ["serviceConnect"];
                 setting[POLICY] =
                     json!({ "rights": rights, "primaryKey": new_key()?, "secondaryKey": new_key()? });
             }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{Property, Schema, Setting, checks, object};
+use crate::{Problem, Property, Schema, Setting, checks, object};
 
 /// Restrictions on all connections of devices and services.
 pub const ACCESS: Setting = Setting::new(
@@ -11,27 +11,24 @@ pub const ACCESS: Setting = Setting::new(
     SCHEMA,
 )
 .with_remarks(
-    "The first matching IP rule applies. If no rule matches, the connection is allowed. The hub rejects a \
-             change that would block your own address.",
+    "The first matching IP rule applies. If any rule allows, an address that matches no rule is denied. The hub rejects a \
+     change that would block your own address.",
 )
+.with_change_check(check_allowlist_stays)
 .with_example(
     r#"{
   "ipRules": [
-    { "mask": "10.0.0.0/8", "allow": true },
-    { "mask": "0.0.0.0/0", "allow": false },
-    { "mask": "::/0", "allow": false }
+    { "mask": "10.66.0.0/16", "allow": false },
+    { "mask": "10.0.0.0/8", "allow": true }
   ],
   "tls13Only": false,
   "hostNames": ["hub.example.com"]
 }"#,
-)
-.on_write(keep_refusal);
-
-const REFUSE_EMPTY_LISTS: &str = "refuseEmptyLists";
+);
 
 const SCHEMA: Schema = object![
-    Property::new("ipRules", "IP rules, in order.", Schema::list(&IP_RULE, 100)),
-    Property::new("tls13Only", "Whether to refuse TLS 1.2.", Schema::BOOLEAN),
+    Property::new("ipRules", "IP rules, in order. `[]` allows every address.", Schema::list(&IP_RULE, 128).restriction()),
+    Property::new("tls13Only", "Whether to refuse TLS 1.2.", Schema::BOOLEAN.restriction()),
     Property::new(
         "hostNames",
         "Additional host names of the hub, accepted in tokens and user names.",
@@ -43,12 +40,6 @@ const SCHEMA: Schema = object![
          the hub's own host names.",
         Schema::list(&Schema::text(checks::app), Schema::UNLIMITED),
     ),
-    Property::new(
-        REFUSE_EMPTY_LISTS,
-        "Whether to refuse a change that removes the last entry from the `devices` or `actions` of a policy or a CA, which \
-         then covers all. It is off by default, and keeps its value if it is omitted.",
-        Schema::BOOLEAN,
-    ),
 ]
 .with_defaults(|| json!({ "ipRules": [], "tls13Only": false, "hostNames": [], "trustedApps": [] }));
 
@@ -57,9 +48,39 @@ const IP_RULE: Schema = object![
     Property::new("allow", "Whether to allow or deny the connection.", Schema::BOOLEAN.required()),
 ];
 
-/// A script that stores its IP rules must not turn the refusal off.
-fn keep_refusal(access: &mut Value, current: &Value) {
-    if let (Some(fields), Some(kept)) = (access.as_object_mut(), current.get(REFUSE_EMPTY_LISTS)) {
-        fields.entry(REFUSE_EMPTY_LISTS).or_insert_with(|| kept.clone());
+/// The masks of all IPv4 and of all IPv6 addresses.
+pub(crate) const ALL_ADDRESSES: [&str; 2] = ["0.0.0.0/0", "::/0"];
+
+pub(crate) fn ip_rules(access: &Value) -> &[Value] {
+    access["ipRules"].as_array().map_or(&[], Vec::as_slice)
+}
+
+pub(crate) fn has_allow_rule(rules: &[Value]) -> bool {
+    rules.iter().any(|rule| rule["allow"] == true)
+}
+
+/// The first rule that matches a whole element of [`ALL_ADDRESSES`].
+pub(crate) fn rule_for_all<'a>(rules: &'a [Value], all: &str) -> Option<&'a Value> {
+    let matches = |mask: &str| {
+        let is_whole = mask.split_once('/').is_some_and(|(_, bits)| bits.parse::<u8>() == Ok(0));
+        is_whole && mask.contains(':') == all.contains(':')
+    };
+    rules.iter().find(|rule| rule["mask"].as_str().is_some_and(matches))
+}
+
+/// Reports that the last allow rule goes while deny rules stay. Those would admit every other address.
+fn check_allowlist_stays(access: &Value, stored: &Value, out: &mut Vec<Problem>) {
+    let (new, old) = (ip_rules(access), ip_rules(stored));
+    let is_opened = |all: &str| {
+        rule_for_all(new, all).is_none() && rule_for_all(old, all).is_none_or(|rule| rule["allow"] != true)
+    };
+    if has_allow_rule(old)
+        && !new.is_empty()
+        && !has_allow_rule(new)
+        && ALL_ADDRESSES.into_iter().any(is_opened)
+    {
+        let text = "without an allow rule, these rules would admit every other address: to do that, add rules that allow \
+                    0.0.0.0/0 and ::/0";
+        out.push(Problem::new("ipRules", text));
     }
 }

@@ -15,7 +15,8 @@ pub const APP_SIGN_IN: Setting<BTreeMap<String, AppSignIn>> = Setting::new(
 )
 .with_remarks(
     "Users sign in at the provider in the setting oidc. Register a client there for each app, with the redirect URI \
-     https://APP.HOST/.auth/login/oidc/callback. Every change to this setting signs out the users of all apps.",
+     https://APP.HOST/.auth/login/oidc/callback. Every change to this setting signs out the users of all apps. To make \
+     an existing app public, set required to false: until then, its entry can't be removed.",
 )
 .with_example(
     r#"{
@@ -34,7 +35,7 @@ setting_struct! {
         /// The client's secret, if it has one.
         pub client_secret: String => Schema::secret(checks::any),
         /// The claim that decides who may enter: `roles`, `groups`, `email`, or a path such as `realm_access.roles`.
-        pub claim: String = "roles".to_owned() => Schema::text(checks::non_empty),
+        pub claim: String = "roles".to_owned() => Schema::text(checks::non_empty).restriction(),
         /// A user needs one of these values in the claim. `*` allows every user of the provider, and an empty list allows nobody.
         pub allow: Vec<String> => Schema::list(&Schema::text(checks::non_empty), 1000).required(),
         /// Whether HTTP functions run only for users who have signed in. With `false`, each function must check the user itself.
@@ -42,11 +43,14 @@ setting_struct! {
         /// HTTP functions that also run without a user. They still need the key that they declare.
         pub public_functions: Vec<String> => Schema::list(&Schema::text(checks::non_empty), 1000),
         /// How long a session lasts before the provider is asked again.
-        pub session_seconds: u64 = 8 * 3600 => Schema::number(60..=7 * 24 * 3600).unit(Unit::Seconds),
+        pub session_seconds: u64 = 8 * 3600 => Schema::number(60..=7 * 24 * 3600).unit(Unit::Seconds).restriction(),
         /// The provider's name in the redirect URI and in the user's identity. Use `aad` for an app that expects Entra ID.
         pub provider: String = "oidc".to_owned() => Schema::text(checks::name),
     }
 }
+
+/// The start of the name of the stored setting that holds a function app. The app's name follows.
+pub const APP_SETTING_PREFIX: &str = "function-app/";
 
 /// The warning about an entry whose app doesn't exist. If its name is misspelled, the real app has no sign-in.
 pub fn unknown_app_warning(name: &str) -> String {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::trusted_ca::{TrustedCa, has_same_owner};
+use crate::trusted_ca::TrustedCa;
 use crate::{Problem, Property, Schema, Setting, checks, object};
 
 /// Device CAs by name.
@@ -11,7 +11,7 @@ pub const AUTHORITIES: Setting = Setting::new(
     "certificate authorities (CAs) that are trusted for device certificates",
     Schema::map("CA", checks::name, &AUTHORITY, 25),
 )
-.with_remarks("A CA is trusted only after you prove possession of its key with `fleetline hub verify-ca CA`.")
+.with_remarks("The hub trusts a CA as soon as you store it.")
 .with_example(
     r#"{
   "plant": { "pem": "-----BEGIN CERTIFICATE-----\nMIIBUTCB96ADAgECAhQLbKs0xIJLVJ…\n-----END CERTIFICATE-----\n",
@@ -19,22 +19,17 @@ pub const AUTHORITIES: Setting = Setting::new(
 }"#,
 )
 .with_check(check_usable)
-.on_write(keep_verification);
+.on_write(omit_active);
 
-/// The only read-only field that a hub file can set. Without it, an exported CA would admit no device.
-pub const VERIFIED: &str = "verified";
+/// The field of a CA that admits no device.
+pub const INACTIVE: &str = "inactive";
 
 const AUTHORITY: Schema = object![
     Property::new("pem", "The CA certificate (PEM).", Schema::text(checks::certificate).pem().required()),
     Property::new(
-        VERIFIED,
-        "Read-only, except in a hub file: whether possession of the CA's key was proved.",
-        Schema::BOOLEAN.read_only(),
-    ),
-    Property::new(
-        "code",
-        "Read-only: the code that the verification certificate must contain.",
-        Schema::text(checks::any).read_only(),
+        INACTIVE,
+        "Whether the CA admits no device. Storing the CA again without this field activates it.",
+        Schema::BOOLEAN,
     ),
     Property::new(
         "devices",
@@ -44,10 +39,10 @@ const AUTHORITY: Schema = object![
     Property::new(
         "crl",
         "Certificate revocation lists (PEM) of this CA and of its intermediate CAs, if any.",
-        Schema::text(checks::revocation_lists).pem(),
+        Schema::text(checks::revocation_lists).pem().restriction(),
     ),
 ]
-.with_defaults(|| json!({ "verified": false, "code": "", "devices": [], "crl": "" }));
+.with_defaults(|| json!({ "devices": [], "crl": "" }));
 
 /// Builds each CA as the TLS listener will. The schema has already reported fields that are malformed by themselves.
 fn check_usable(authorities: &Value, out: &mut Vec<Problem>) {
@@ -62,32 +57,10 @@ fn check_usable(authorities: &Value, out: &mut Vec<Problem>) {
     }
 }
 
-/// Only the hub sets `verified` and `code`. They keep their values for as long as a CA keeps its key.
-fn keep_verification(authorities: &mut Value, current: &Value) {
-    for (name, authority) in authorities.as_object_mut().into_iter().flatten() {
-        let Some(authority) = authority.as_object_mut() else { continue };
-        let pem = authority.get("pem").and_then(Value::as_str).unwrap_or_default();
-        // A hub file removes the final line end of a certificate, and converts CRLF.
-        let is_same =
-            |stored: &str| stored.trim().lines().eq(pem.trim().lines()) || has_same_owner(stored, pem);
-        let known = current.get(name).filter(|known| known["pem"].as_str().is_some_and(is_same));
-        let known = known.unwrap_or(&Value::Null);
-        authority.insert("verified".to_owned(), known["verified"].as_bool().unwrap_or_default().into());
-        authority.insert("code".to_owned(), known["code"].as_str().unwrap_or_default().into());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_ca_stays_verified_if_only_its_line_ends_change() {
-        let current = json!({ "ca": { "pem": "a\r\nb\r\n", "verified": true } });
-        for (pem, is_verified) in [("a\nb", true), ("a\nc", false)] {
-            let mut value = json!({ "ca": { "pem": pem } });
-            keep_verification(&mut value, &current);
-            assert_eq!(value["ca"]["verified"], is_verified);
-        }
+/// An active CA has one stored form.
+fn omit_active(authorities: &mut Value, _: &Value) {
+    let entries = authorities.as_object_mut().into_iter().flat_map(|entries| entries.values_mut());
+    for fields in entries.filter_map(Value::as_object_mut) {
+        fields.retain(|name, value| name != INACTIVE || *value == true);
     }
 }

@@ -1,5 +1,6 @@
 //! The setting `fleet`: twin indexes, the hosts of import and export jobs, and the keys that sign firmware updates.
 
+use serde_json::Value;
 use x509_parser::pem::parse_x509_pem;
 
 use crate::{Schema, Setting, checks, setting_struct};
@@ -24,7 +25,8 @@ pub const FLEET: Setting<FleetSettings> = Setting::new(
   "indexes": ["properties.reported.firmware.version"],
   "containerHosts": ["backups.blob.core.windows.net"]
 }"#,
-);
+)
+.on_write(store_any_signer);
 
 setting_struct! {
     /// The value of [`FLEET`].
@@ -34,8 +36,22 @@ setting_struct! {
         pub indexes: Vec<String> => Schema::list(&Schema::text(check_index_path), INDEXES_MAX).keyed(""),
         /// The hosts whose blob containers import and export jobs may use.
         pub container_hosts: Vec<String> => Schema::list(&Schema::text(checks::host), 100),
-        /// P-256 public keys in PEM format. If there is a key, each firmware update must be signed with a listed key.
-        pub update_keys: Vec<String> => Schema::list(&Schema::text(|text| update_key(text).map(drop)).pem(), 2),
+        /// P-256 public keys in PEM format. If there is a key, each firmware update must be signed with a listed key. `*` removes
+        /// the keys.
+        pub update_keys: Vec<String> => Schema::list(&Schema::text(check_signer).pem(), 2).never_emptied("write *"),
+    }
+}
+
+fn check_signer(text: &str) -> Result<(), String> {
+    if text == "*" { Ok(()) } else { update_key(text).map(drop) }
+}
+
+/// A hub without keys accepts every update, so `*` is stored as the empty list.
+fn store_any_signer(fleet: &mut Value, _: &Value) {
+    if let Some(keys) = fleet.get_mut("updateKeys").and_then(Value::as_array_mut)
+        && keys.iter().any(|key| key == "*")
+    {
+        keys.clear();
     }
 }
 

@@ -6,6 +6,7 @@ use fleetline_values::Unit;
 use serde_json::Value;
 
 use super::routing::{authority, header_name, header_value, http_url};
+use crate::url_credentials::hidden_value;
 use crate::{Problem, Schema, Setting, checks, setting_enum, setting_struct};
 
 /// The service. Without a URL there is none.
@@ -38,22 +39,22 @@ setting_struct! {
         /// How a request carries its fields.
         pub encoding: RequestEncoding => RequestEncoding::SCHEMA,
         /// The fields of a request. Each is a constant, `${username}`, `${password}`, `${clientid}`, `${peerhost}` or
-        /// `${cert_common_name}`. The default is `username`, `password` and `clientid`.
-        pub fields: BTreeMap<String, String> => Schema::map("FIELD", checks::name, &Schema::text(field), 16),
+        /// `${cert_common_name}`. The default is `username`, `password` and `clientid`. Constants are secrets.
+        pub fields: BTreeMap<String, String> => Schema::map("FIELD", checks::name, &Schema::text(field).redacted(hidden_value), 16),
         /// A bearer token for the service.
         pub token: String => Schema::secret(header_value),
-        /// Request headers. Their values can contain the placeholders of `fields`, and are not treated as secrets.
-        pub headers: BTreeMap<String, String> => Schema::map("HEADER", header_name, &Schema::text(header_value), 16),
+        /// Request headers. Their values are secrets, and can contain the placeholders of `fields`.
+        pub headers: BTreeMap<String, String> => Schema::map("HEADER", header_name, &Schema::text(header_value).redacted(hidden_value), 16),
         /// The CA certificates of the service (PEM). The default is the system's CAs.
-        pub authority: String => Schema::text(authority).pem(),
+        pub authority: String => Schema::text(authority).pem().restriction(),
         /// How long the service may take to respond.
         pub timeout_seconds: u32 = 5 => Schema::number(1..=30).unit(Unit::Seconds),
         /// The most concurrent requests of a node for logins. As many again can check open connections.
         pub max_requests: u32 = 64 => Schema::number(1..=1000),
         /// How long a node reuses an accepted login, up to a third of `revocationSeconds`. 0 turns the cache off.
-        pub cache_seconds: u32 = 60 => Schema::number(0..=86_400).unit(Unit::Seconds),
+        pub cache_seconds: u32 = 60 => Schema::number(0..=86_400).unit(Unit::Seconds).restriction(),
         /// The longest time that a connection lasts after the service has last accepted it.
-        pub revocation_seconds: u32 = 600 => Schema::number(3..=7 * 86_400).unit(Unit::Seconds),
+        pub revocation_seconds: u32 = 600 => Schema::number(3..=7 * 86_400).unit(Unit::Seconds).restriction(),
         /// Whether open connections are never checked again, as in EMQX. Then an outage of the service disconnects nobody, but
         /// the service can't revoke a connection either.
         #[serde(skip_serializing_if = "std::ops::Not::not")]

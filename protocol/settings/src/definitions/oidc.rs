@@ -71,7 +71,7 @@ const PEOPLE: Schema = object![
     Property::new(
         "claim",
         "The claim to map: `roles`, `groups`, or a path such as `realm_access.roles`.",
-        Schema::text(checks::non_empty),
+        Schema::text(checks::non_empty).restriction(),
     ),
     Property::new(
         "roles",
@@ -98,7 +98,7 @@ const SERVICES: Schema = object![
     Property::new(
         "claim",
         "The claim to map: `roles`, `groups`, `azp`, `sub`, or a path.",
-        Schema::text(checks::non_empty),
+        Schema::text(checks::non_empty).restriction(),
     ),
     Property::new(
         "roles",
@@ -114,7 +114,7 @@ const CLIENTS: Schema = object![
     Property::new(
         "claim",
         "The claim that has the client's name: `sub`, `azp`, `appid`, or a path.",
-        Schema::text(checks::non_empty),
+        Schema::text(checks::non_empty).restriction(),
     ),
 ]
 .with_defaults(|| json!({ "audiences": [], "claim": "sub" }));

@@ -25,6 +25,7 @@ pub const SIGNALR: Setting = Setting::new("realtime", "SignalR hubs: keys, upstr
 }"#,
     )
     .with_check(check_bridges)
+    .with_change_check(check_recipients_stay)
     .verbatim();
 
 const TEXT: Schema = Schema::text(checks::any);
@@ -43,8 +44,8 @@ const SCHEMA: Schema = object![
     ),
     Property::new(
         "allowedOrigins",
-        "Allowed origins (CORS). If empty, all origins are allowed.",
-        Schema::list(&Schema::text(checks::origin), Schema::UNLIMITED),
+        "Allowed origins (CORS), or `*`. Until you set them, all origins are allowed.",
+        Schema::list(&Schema::text(checks::origin), Schema::UNLIMITED).never_emptied("write *"),
     ),
     Property::new(
         "maxMessageBytes",
@@ -55,7 +56,7 @@ const SCHEMA: Schema = object![
         "internalUpstreams",
         "Whether upstreams can have loopback, private and link-local addresses. By default, only link-local addresses \
          are blocked.",
-        Schema::BOOLEAN,
+        Schema::BOOLEAN.restriction(),
     ),
     Property::new(
         "hubs",
@@ -101,8 +102,8 @@ const MODE: Schema = one_of![
 const HUB: Schema = object![
     Property::new(
         "transports",
-        "The transports that clients can use. If empty, all are allowed.",
-        Schema::list(&TRANSPORT, Schema::UNLIMITED),
+        "The transports that clients can use. Until you set them, all are allowed.",
+        Schema::list(&TRANSPORT, Schema::UNLIMITED).never_emptied("list all transports"),
     ),
     Property::new(
         "mode",
@@ -174,6 +175,25 @@ const FILTER: Schema = object![
         Schema::map("PATH", checks::any, &Schema::JSON, Schema::UNLIMITED),
     ),
 ];
+
+/// Reports a bridge that has lost its `group` or `user`, because all clients would get its messages.
+fn check_recipients_stay(signalr: &Value, stored: &Value, out: &mut Vec<Problem>) {
+    let is_for_all = |bridge: &Value| !bridge["group"].is_string() && !bridge["user"].is_string();
+    let is_same = |one: &Value, other: &Value| {
+        ["source", "hub", "target"].into_iter().all(|field| one[field] == other[field])
+    };
+    let [new, old] =
+        [signalr, stored].map(|value| value["bridges"].as_array().map_or(&[][..], Vec::as_slice));
+    for (index, bridge) in new.iter().enumerate().filter(|(_, bridge)| is_for_all(bridge)) {
+        let is_replaced =
+            |other: &Value| is_same(bridge, other) && !is_for_all(other) && !new.contains(other);
+        if !old.contains(bridge) && old.iter().any(is_replaced) {
+            let text = "without its group or user, this bridge would send to all clients: to do that, remove the bridge, \
+                        and then add it again";
+            out.push(Problem::new(&format!("bridges[{index}]"), text));
+        }
+    }
+}
 
 fn check_bridges(signalr: &Value, out: &mut Vec<Problem>) {
     let count = |value: &Value| match value {

@@ -9,9 +9,9 @@ use serde_json::Value;
 use super::entries::split;
 use super::report::{Change, ChangeAction, FieldChange};
 use crate::Setting;
-use crate::definitions::authorities::VERIFIED;
 use crate::form::join;
 use crate::schema::{Kind, Property, Schema};
+use crate::trusted_ca;
 
 /// A section's value without the fields that the hub sets, and without the defaults inside its entries.
 pub fn exported(section: &Setting, value: &Value, with_secrets: bool) -> Value {
@@ -66,7 +66,9 @@ impl Change {
             let path = within(&path, place);
             let [old, new] = [old, new].map(|side| side.as_ref().map(|value| for_auditor(&path, value)));
             let values = match (&old, &new) {
-                _ if *secret || !(shows_values || is_plain) || old == new => "changed".to_owned(),
+                _ if *secret || is_free_text(place) || !(shows_values || is_plain) || old == new => {
+                    "changed".to_owned()
+                }
                 (Some(old), Some(new)) => format!("{} -> {}", shortened(old), shortened(new)),
                 (Some(old), None) => format!("{} -> removed", shortened(old)),
                 (None, new) => shortened(new.as_ref().unwrap_or(&Value::Null)),
@@ -77,17 +79,25 @@ impl Change {
     }
 }
 
-/// The value at `path` without the free text in which users put API keys: request headers and fields, and a URL after its host.
+fn is_within(path: &str, names: &[&str]) -> bool {
+    path.split('.').any(|part| names.contains(&part))
+}
+
+/// Whether users put API keys there: the headers, the fields and the templates of a request.
+fn is_free_text(path: &str) -> bool {
+    is_within(path, &["headers", "fields", "urlSuffix", "body"])
+}
+
+/// The value at `path` without its free text, and without the end of a URL after its host.
 fn for_auditor(path: &str, value: &Value) -> Value {
-    let is_within = |names: &[&str]| path.split('.').any(|part| names.contains(&part));
     match value {
         Value::Array(items) => items.iter().map(|item| for_auditor(path, item)).collect(),
         Value::Object(members) => members
             .iter()
             .map(|(name, member)| (name.clone(), for_auditor(&join(path, name), member)))
             .collect(),
-        Value::String(_) if is_within(&["headers", "fields", "urlSuffix"]) => "…".into(),
-        Value::String(text) if !is_within(&["issuer", "audiences"]) => match text.split_once("://") {
+        Value::String(_) if is_free_text(path) => "…".into(),
+        Value::String(text) if !is_within(path, &["issuer", "audiences"]) => match text.split_once("://") {
             Some((scheme, rest)) => {
                 let authority = rest.split(['/', '?', '#', ' ']).next().unwrap_or_default();
                 let host = authority.rsplit('@').next().unwrap_or_default();
@@ -140,8 +150,13 @@ fn compare(place: &str, old: Side<'_>, new: Side<'_>, out: &mut Vec<FieldChange>
         return;
     }
     let secret = old.whole != old.public || new.whole != new.public;
-    let [old, new] = [old, new].map(|side| side.public.filter(|_| !secret).cloned());
+    let [old, new] = [old, new].map(|side| side.public.filter(|_| !secret).map(readable));
     out.push(FieldChange { place: place.to_owned(), old, new, secret });
+}
+
+/// The value, or a summary if it consists of certificates or revocation lists.
+fn readable(value: &Value) -> Value {
+    value.as_str().and_then(trusted_ca::summary).map_or_else(|| value.clone(), Value::from)
 }
 
 impl Schema {
@@ -160,7 +175,7 @@ impl Schema {
                     let Some(value) = fields.get_mut(field.name) else { continue };
                     let is_default =
                         !is_top && !schema.is_required && defaults.get(field.name) == Some(&*value);
-                    if is_default || (schema.is_read_only && field.name != VERIFIED) {
+                    if is_default || schema.is_read_only {
                         fields.remove(field.name);
                     } else {
                         schema.shorten(value, false);
@@ -180,10 +195,19 @@ mod tests {
     use crate::definitions::routing::ROUTING;
 
     #[test]
+    fn a_certificate_is_shown_by_its_subject_and_expiry() {
+        let authorities = json!({ "plant": { "pem": include_str!("../../tests/authority.pem") } });
+        let changes = difference(crate::find("authorities").unwrap(), &json!({}), &authorities);
+        let line = changes[0].audit_lines(true).concat();
+        assert!(line.contains("CN=") && line.contains("expires 2") && !line.contains("BEGIN"), "{line}");
+    }
+
+    #[test]
     fn the_audit_log_gets_no_free_text_that_can_hold_a_key() {
         let routing = |key: &str| {
             let headers = json!({ "X-Api-Key": key });
-            let hook = json!({ "kind": "webhook", "url": "https://a/", "urlSuffix": format!("?k={key}"), "headers": headers });
+            let hook = json!({ "kind": "webhook", "url": "https://a/", "urlSuffix": format!("?k={key}"), "headers": headers,
+                "body": format!("{{\"routing_key\": \"{key}\"}}") });
             json!({ "endpoints": { "hook": hook } })
         };
         for (old, new) in

@@ -51,7 +51,7 @@ const X509: Schema = object![
         CERTIFICATES
     ),
     Property::new("signingCertificates", "For a group: the certificates of its CAs.", CERTIFICATES),
-    Property::new("caReferences", "For a group: verified CAs of the section `authorities`.", REFERENCES),
+    Property::new("caReferences", "For a group: CAs of the section `authorities`.", REFERENCES),
 ];
 
 const TPM: Schema = object![

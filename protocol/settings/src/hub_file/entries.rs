@@ -45,9 +45,9 @@ pub fn merge(section: &Setting, current: &Value, given: &Value, removed: &BTreeS
     fields.into()
 }
 
-/// Fields that keep their values if a file omits them. Their defaults would undo a revocation, enable a route again, or let
-/// SignalR clients bypass their app server.
-const KEPT_FIELDS: [&str; 3] = ["crl", "isEnabled", "mode"];
+/// Fields that keep their values if a file omits them. Their defaults would enable a route again, or let SignalR clients
+/// bypass their app server. `restrictions` keeps the fields that restrict access.
+const KEPT_FIELDS: [&str; 2] = ["isEnabled", "mode"];
 
 /// `given`, with the [`KEPT_FIELDS`] of `current` that it omits.
 fn with_kept_fields(given: &Value, current: Option<&Value>) -> Value {

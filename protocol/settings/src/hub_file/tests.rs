@@ -54,7 +54,9 @@ fn a_difference_names_a_secret_without_showing_it() {
 #[test]
 fn a_merge_keeps_omitted_revocation_lists_and_disabled_routes() {
     let merged = |name: &str, current: &Value, given: Value| {
-        merge(section(name).unwrap(), current, &given, &BTreeSet::new())
+        let mut value = merge(section(name).unwrap(), current, &given, &BTreeSet::new());
+        section(name).unwrap().restore_omitted(&mut value, current);
+        value
     };
     let current = json!({ "ca": { "pem": "a", "crl": "b" } });
     assert_eq!(merged("authorities", &current, json!({ "ca": { "pem": "a" } })), current);

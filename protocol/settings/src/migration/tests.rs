@@ -64,7 +64,7 @@ fn policies() -> Value {
         "both": restricted(&[SEND, MANAGE]),
         "excluded": restricted(&[MANAGE, "!streams/write"]),
         "reader": restricted(&["events/read"]),
-        "unrestricted": { "rights": ["registryWrite", "serviceConnect"], "actions": [MANAGE] },
+        "unrestricted": { "rights": ["serviceConnect", "manage"], "actions": [MANAGE] },
         "writer": restricted(&["events/read", MANAGE]),
     })
 }

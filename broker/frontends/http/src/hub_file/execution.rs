@@ -9,6 +9,8 @@ use fleetline_hub::stream::HubError;
 use fleetline_runtime::ownership::{self, Claim, listings};
 use fleetline_runtime::resources::{Entry, ResourceError, ResourceResult, Resources};
 use fleetline_settings::Setting;
+use fleetline_settings::definitions::app_sign_in::APP_SIGN_IN;
+use fleetline_settings::hub_file::apps::FUNCTION_APPS;
 use fleetline_settings::hub_file::messaging::MQTT_CLIENTS;
 use fleetline_settings::hub_file::{self, Change, ChangeAction, Failure, Report};
 use futures::future::join_all;
@@ -91,6 +93,9 @@ impl Execution<'_> {
             .filter_map(|section| Some((section, self.planned.steps.get(section.documented_name())?)))
             .collect();
         for (section, steps) in &sections {
+            if section.name == APP_SIGN_IN.name {
+                self.prune_apps_with_sign_in(report).await?;
+            }
             self.context
                 .cluster
                 .latest_settings()
@@ -120,6 +125,19 @@ impl Execution<'_> {
         }
         // These come last, so that a leftover whose removal has failed is still known.
         self.write_listings().await
+    }
+
+    /// An app is deleted before its sign-in, or it would be public in between.
+    async fn prune_apps_with_sign_in(&self, report: &mut Report) -> Result<(), Failure> {
+        let Some(apps) = self.context.resources(&FUNCTION_APPS) else { return Ok(()) };
+        let plan = &self.planned.plan;
+        let mut names = plan.pruned.get(APP_SIGN_IN.name).cloned().unwrap_or_default();
+        names.retain(|name| plan.prunes(&FUNCTION_APPS, name));
+        for name in &names {
+            let result = self.prune(&**apps, name).await;
+            record(report, &FUNCTION_APPS, [(name, result)].into_iter())?;
+        }
+        Ok(())
     }
 
     /// A full disk only causes a warning, because a file that has revoked access must not seem to have failed.
@@ -193,12 +211,10 @@ impl Execution<'_> {
                 return Ok(changes);
             }
             let version = snapshot.version(setting);
-            let stored = setting_change::at_level(devices.feature_level(), setting, &value);
+            let stored = setting_change::to_store(&**devices, &snapshot, setting, &value)
+                .map_err(|text| ResourceError::Invalid(vec![fleetline_settings::Problem::new("", text)]))?;
             let put = Box::pin(async {
-                devices
-                    .put_setting(setting.name, stored.to_string().into(), version)
-                    .await
-                    .map_err(ResourceError::from)
+                devices.put_setting(setting.name, stored, version).await.map_err(ResourceError::from)
             });
             let object = setting.documented_name().to_owned();
             let details = access.audit_details(&snapshot, setting, &value);

@@ -1,9 +1,11 @@
 //! Describes a hub as a hub file, page by page. An export is no snapshot.
 
+use fleetline_access::Action;
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::twin_secrets;
 use fleetline_runtime::resources::Listing;
 use fleetline_settings::Setting;
+use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::hub_file::{self, ExportPage};
 use serde_json::{Map, Value};
 
@@ -25,6 +27,9 @@ pub(super) async fn page(context: &Context, from: &str, with_secrets: bool) -> R
     let mut bytes = 0;
     for section in sections {
         if hub_file::is_setting(section) {
+            if with_secrets && section.name == POLICIES.name {
+                context.require(section, &[Action::AccessPolicies])?;
+            }
             let value = context.devices.settings().json(section);
             // A new hub doesn't start with the default of a setting that has an initial value.
             if value != section.to_json(b"") || section.initial_value().is_some() {

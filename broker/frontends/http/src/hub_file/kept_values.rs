@@ -3,8 +3,8 @@
 //! These are the properties of twins, the passwords of MQTT clients, the named keys of function apps, the connections of workflow
 //! apps, and the plain fields of hub settings. `leftovers` decides whether a value is named or removed.
 //!
-//! Not here: keys and thumbprints (`credentials`), on/off states, retention and compatibility switches. Resetting them could lose
-//! data or undo a revocation.
+//! Not here: keys and thumbprints (`credentials`), on/off states, retention, compatibility switches and restrictions such as IP
+//! rules. Resetting them could lose data or grant access.
 
 use fleetline_runtime::ownership::listings::Paths;
 use fleetline_settings::Setting;
@@ -27,8 +27,8 @@ pub(super) fn listed(section: &Setting, entry: &Value) -> Paths {
     let mut paths = Paths::new();
     if is_setting(section) {
         for (name, value) in entry.as_object().into_iter().flatten() {
-            let is_switch = section.compatibility_switches().contains(name);
-            if !value.is_null() && !default_of(section, name, value).is_null() && !is_switch {
+            let is_kept = section.compatibility_switches().contains(name) || section.is_restriction(name);
+            if !value.is_null() && !default_of(section, name, value).is_null() && !is_kept {
                 paths.insert(vec![name.clone()]);
             }
         }
@@ -82,7 +82,9 @@ fn at<'a>(value: &'a Value, path: &[String]) -> Option<&'a Value> {
 /// Whether the hub has this value, and the file's entry neither sets nor removes it.
 pub(super) fn stays(section: &Setting, entry: &Value, stored: &Value, path: &[String]) -> bool {
     if is_setting(section) {
-        at(entry, path).is_none_or(Value::is_null)
+        // An earlier release has also listed restrictions.
+        !section.is_restriction(&path[0])
+            && at(entry, path).is_none_or(Value::is_null)
             && at(stored, path).is_some_and(|value| *value != default_of(section, &path[0], value))
     } else if section.name == MQTT_CLIENTS.name {
         stored["passwordHash"].is_string()
@@ -186,6 +188,15 @@ mod tests {
         let section = fleetline_settings::hub_file::section("signalr").unwrap();
         let value = json!({ "connectionSecret": "s", "upstreams": [{ "UrlTemplate": "https://a.test" }], "endpoints": [] });
         assert_eq!(removal(section, value.clone(), Value::Null, value), json!({ "upstreams": [] }));
+    }
+
+    #[test]
+    fn a_restriction_is_never_reset() {
+        let section = fleetline_settings::hub_file::section("access").unwrap();
+        let value =
+            json!({ "ipRules": [{ "mask": "::1", "allow": true }], "tls13Only": true, "hostNames": ["a"] });
+        assert!(!stays(section, &Value::Null, &value, &["ipRules".to_owned()]));
+        assert_eq!(removal(section, value.clone(), Value::Null, value), json!({ "hostNames": [] }));
     }
 
     #[test]

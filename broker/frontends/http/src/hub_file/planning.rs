@@ -39,8 +39,6 @@ pub(super) struct Planned {
     pub(super) warnings: Vec<String>,
     /// Who gains and who loses access.
     pub(super) access: Vec<String>,
-    /// The warnings that a person should confirm before the file is applied.
-    pub(super) surprises: Vec<String>,
     pub(super) sharing: Vec<Sharing>,
     pub(super) tracking: Tracking,
     /// The work by section. A section without work has no element.
@@ -89,7 +87,6 @@ pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestE
         report: Report::default(),
         warnings: Vec::new(),
         access: Vec::new(),
-        surprises: Vec::new(),
         sharing: Vec::new(),
         tracking: Tracking::default(),
         steps: BTreeMap::new(),
@@ -272,11 +269,12 @@ impl Planned {
                 continue;
             }
             context.require(setting, &[Action::ReadSettings])?;
+            if name == POLICIES.name {
+                context.require(setting, &[Action::AccessPolicies])?;
+            }
             match settings::new_value(context, &self.plan, &snapshot, setting, given) {
                 Ok((value, access)) => {
                     self.access.extend(access.lines);
-                    self.warnings.extend(access.surprises.iter().cloned());
-                    self.surprises.extend(access.surprises);
                     self.warnings.extend(access.warnings);
                     let current = snapshot.json(setting);
                     self.warnings.extend(rule_warnings(setting, &current, &value));
@@ -291,7 +289,7 @@ impl Planned {
                         self.warnings.extend(owner_warning(&current, &value));
                     }
                     self.report.changes.extend(changes);
-                    values.insert(setting.name, Bytes::from(value.to_string()));
+                    values.insert(setting.name, Bytes::from(migration::todays_form(setting.name, &value)));
                 }
                 Err(problems) => self.refuse(name, "", problems),
             }

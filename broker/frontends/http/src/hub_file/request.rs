@@ -39,9 +39,6 @@ pub(super) struct File {
     forget: bool,
     #[serde(default, rename = "allowShortKeys")]
     pub(super) allows_short_keys: bool,
-    /// Emptied lists of streams, devices or actions are meant to cover all.
-    #[serde(default, rename = "allowAll")]
-    pub(super) allows_all: bool,
     /// Only entries that were created under the same name are pruned.
     #[serde(default = "default_owner")]
     pub(super) owner: String,
@@ -111,7 +108,6 @@ pub(super) struct Context {
     pub(super) address: SocketAddr,
     pub(super) options: HubFileOptions,
     pub(super) allows_short_keys: bool,
-    pub(super) allows_all: bool,
     /// The [`access_version`] that has authorized the caller, plus the caller's own changes since.
     confirmed_version: AtomicU64,
     caller: String,
@@ -140,7 +136,6 @@ impl Context {
             token: token(&request.headers).map(str::to_owned),
             options,
             allows_short_keys,
-            allows_all: false,
             resources,
         }
     }

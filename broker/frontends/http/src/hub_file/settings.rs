@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use fleetline_hub::devices::identities::new_key;
 use fleetline_hub::settings::HubSettings;
 use fleetline_runtime::resources::Plan;
-use fleetline_settings::definitions::authorities::{AUTHORITIES, VERIFIED};
 use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
+use fleetline_settings::hub_file::apps::FUNCTION_APPS;
 use fleetline_settings::hub_file::messaging::STREAMS;
 use fleetline_settings::unknown_fields::{self, Input};
 use fleetline_settings::{Problem, Setting, hub_file};
@@ -48,23 +48,19 @@ pub(super) fn new_value(
     if setting.name == ROUTING.name {
         problems.extend(missing_streams(plan, &value, &current));
     }
+    problems.extend(setting_change::published_apps(snapshot, setting, &value, |app| {
+        plan.prunes(&FUNCTION_APPS, app)
+    }));
     if value.to_string().len() > BYTES_MAX {
         problems.push(Problem::new("", format!("the setting is larger than {BYTES_MAX} bytes")));
     }
     if !problems.is_empty() {
         return Err(problems);
     }
-    let mut value = setting_change::prepare(&*context.devices, snapshot, context.address, setting, value)
+    let value = setting_change::prepare(&*context.devices, snapshot, context.address, setting, value)
         .map_err(|text| vec![Problem::new("", text)])?;
-    if setting.name == AUTHORITIES.name {
-        for (name, authority) in given.as_object().into_iter().flatten() {
-            if let Some(verified) = authority.get(VERIFIED) {
-                value[name][VERIFIED] = verified.clone();
-            }
-        }
-    }
-    let change = AccessChange::of(snapshot, setting, &value, context.allows_all);
-    if change.refusals.is_empty() { Ok((value, change)) } else { Err(change.refusals) }
+    let change = AccessChange::of(snapshot, setting, &value);
+    Ok((value, change))
 }
 
 /// The references to streams that the file would break or add in vain.

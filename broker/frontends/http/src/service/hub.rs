@@ -10,7 +10,7 @@ use fleetline_iothub::bag::format_time;
 use fleetline_types::NodeId;
 use serde_json::json;
 
-use super::{ca_proof_of_possession, settings};
+use super::settings;
 use crate::call::{Call, Endpoint};
 use crate::reply::{self, Answer};
 
@@ -35,20 +35,6 @@ pub(crate) const ROUTES: &[Endpoint] = &[
             "Get the JSON Schema of each hub setting",
         ),
         |_| Box::pin(async { settings::schemas() }),
-    ),
-    Endpoint(
-        Route::new(
-            "POST /hub/authorities/{name}/code",
-            Action::WriteSettings,
-            "Generate the verification code of a CA",
-        )
-        .audited(Kind::Hub, "draw code for authority"),
-        |call| Box::pin(ca_proof_of_possession::new_code(call)),
-    ),
-    Endpoint(
-        Route::new("POST /hub/authorities/{name}/verify", Action::WriteSettings, "Verify a CA")
-            .audited(Kind::Hub, "prove authority"),
-        |call| Box::pin(ca_proof_of_possession::verify(call)),
     ),
     Endpoint(
         Route::new(

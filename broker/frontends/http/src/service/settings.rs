@@ -1,16 +1,19 @@
 //! Reads and changes hub settings. These handlers serve every setting in [`SETTINGS`], from its declaration.
 //!
 //! A setting is read with its version as the ETag, and written with that version in `If-Match`. A change that would lock the caller out
-//! is refused, because nobody could undo it. `access_change` has the rules for changes of access.
+//! is refused, because nobody could undo it. `access_change` reports who gains and loses access.
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+use fleetline_access::{Action, Resource, permissions};
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
 use fleetline_runtime::ownership;
 use fleetline_settings::definitions::oidc::OIDC;
+use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::unknown_fields::{self, Input};
 use fleetline_settings::{Problem, SETTINGS, Setting, hub_file};
 use futures::future::join_all;
@@ -38,14 +41,14 @@ pub(crate) fn schemas() -> Answer {
 
 /// `GET /hub/settings/{name}`.
 pub(crate) fn get(call: &Call) -> Answer {
-    let setting = find(&call.params.get("name").to_ascii_lowercase())?;
+    let setting = find(call)?;
     reply::json_with_etag(&call.settings.json(setting), &call.settings.version(setting).to_string())
 }
 
 /// `PUT /hub/settings/{name}`.
 pub(crate) async fn put(call: &mut Call) -> Answer {
     let body = call.service_body().await?;
-    let setting = find(&call.params.get("name").to_ascii_lowercase())?;
+    let setting = find(call)?;
     let mut value: Value = from_object(&body).map_err(|error| errors::malformed("setting", &error))?;
     setting.parse_texts(&mut value);
     catch_up(call, setting).await?;
@@ -67,33 +70,23 @@ async fn reload(call: &mut Call) -> Result<(), RestError> {
 }
 
 /// Checks `value` against the call's version of the setting, and replaces only that version.
-async fn replace(call: &Call, setting: &Setting, value: Value) -> Answer {
+async fn replace(call: &Call, setting: &Setting, mut value: Value) -> Answer {
     let current = call.settings.json(setting);
-    let warning = validate(setting, &value, &current)?;
+    setting.restore_omitted(&mut value, &current);
+    let warning = validate(call, setting, &value, &current)?;
     let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer().address, setting, value)
         .map_err(RestError::invalid)?;
     let expected = expected_version(call, call.settings.version(setting))?;
-    let flag = |name| Ok::<_, RestError>(call.query.flag(name)?.unwrap_or(false));
-    let wants_report = flag("report")?;
-    let change = AccessChange::of(&call.settings, setting, &value, flag("allowAll")?);
+    let wants_report = call.query.flag("report")?.unwrap_or(false);
+    let change = AccessChange::of(&call.settings, setting, &value);
     if expected != call.settings.version(setting) {
         return Err(outdated());
     }
-    if !change.refusals.is_empty() {
-        let reasons = change.refusals.iter().map(|problem| format!("not stored: {problem}"));
-        call.audited_details().set(|| reasons.collect());
-        return Err(invalid(&change.refusals));
-    }
-    if flag("ask")? && !change.surprises.is_empty() {
-        call.audited_details().add(|| "not stored: the caller is asked to confirm the change".to_owned());
-        return Err(RestError::new(StatusCode::CONFLICT, change.surprises.join("\n")));
-    }
     call.audited_details().set(|| change.audit_details(&call.settings, setting, &value));
-    store(call, setting, &setting_change::at_level(call.hub().feature_level(), setting, &value), expected)
-        .await?;
+    let stored = setting_change::to_store(&**call.hub(), &call.settings, setting, &value);
+    store(call, setting, stored.map_err(RestError::invalid)?, expected).await?;
     release_entries(call, setting, &current, &value).await;
-    let mut warnings: Vec<String> =
-        change.surprises.into_iter().chain(change.warnings).chain(warning).collect();
+    let mut warnings: Vec<String> = change.warnings.into_iter().chain(warning).collect();
     warnings.extend(setting_change::rule_warnings(setting, &current, &value));
     if setting.name == OIDC.name {
         warnings.extend(missing_policies(&serde_json::from_value(value).unwrap_or_default(), &call.settings));
@@ -125,13 +118,8 @@ async fn catch_up(call: &mut Call, setting: &Setting) -> Result<(), RestError> {
 }
 
 /// Stores a value if the setting still has the `expected` version.
-pub(super) async fn store(
-    call: &Call,
-    setting: &Setting,
-    value: &Value,
-    expected: u64,
-) -> Result<(), RestError> {
-    let stored = call.hub().put_setting(setting.name, value.to_string().into(), expected).await;
+async fn store(call: &Call, setting: &Setting, value: Bytes, expected: u64) -> Result<(), RestError> {
+    let stored = call.hub().put_setting(setting.name, value, expected).await;
     if matches!(stored, Err(HubError::Invalid(_))) {
         // This node may not have applied the change that caused the refusal.
         call.hub().latest_settings().await?;
@@ -144,14 +132,27 @@ pub(super) async fn store(
     })
 }
 
-fn find(name: &str) -> Result<&'static Setting, RestError> {
+/// The setting that the request names, if the caller may access it.
+fn find(call: &Call) -> Result<&'static Setting, RestError> {
+    let name = call.params.get("name").to_ascii_lowercase();
     let unknown = || RestError::coded(ErrorCode::GenericNotFound, format!("there is no setting {name}"));
-    fleetline_settings::find(name).ok_or_else(unknown)
+    let setting = fleetline_settings::find(&name).ok_or_else(unknown)?;
+    if setting.name == POLICIES.name && !call.principal.may(Action::AccessPolicies, Resource::Hub) {
+        let missing = permissions::missing(&call.principal, Action::AccessPolicies, Resource::Hub);
+        return Err(RestError::forbidden(missing.unwrap_or_default()));
+    }
+    Ok(setting)
 }
 
 /// Returns the warning about ignored fields.
-fn validate(setting: &Setting, value: &Value, current: &Value) -> Result<Option<String>, RestError> {
+fn validate(
+    call: &Call,
+    setting: &Setting,
+    value: &Value,
+    current: &Value,
+) -> Result<Option<String>, RestError> {
     let mut problems = setting.new_problems(value, current);
+    problems.extend(setting_change::published_apps(&call.settings, setting, value, |_| false));
     let warning = unknown_fields::ignore(setting, Input::Request, &mut problems);
     if problems.is_empty() { Ok(warning) } else { Err(invalid(&problems)) }
 }

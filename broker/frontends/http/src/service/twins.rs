@@ -1,6 +1,7 @@
 //! Twins, as services read and change them.
 
 use bytes::Bytes;
+use fleetline_access::{Action, Resource};
 use fleetline_devices::{Condition, DeviceView, Op, PatchTwin, json};
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::viewer::Viewer;
@@ -64,7 +65,7 @@ pub(super) async fn change(call: &mut Call, replace: bool) -> Answer {
     let partition = call.gateway().partition_of(&key.device);
     let reply = call.hub().change(partition, Op::PatchTwin(patch)).await?;
     let mut twin = reply.twin.ok_or_else(|| RestError::internal("the leader gave no twin"))?;
-    if call.principal.is_excluded_from("twins/read") {
+    if !call.principal.may(Action::ReadTwins, Resource::Device(&key.device)) {
         let empty = Bytes::from(Section::new(0).encode());
         (twin.tags, twin.desired, twin.reported) = (Bytes::new(), empty.clone(), empty);
     }

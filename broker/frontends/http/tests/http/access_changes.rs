@@ -1,7 +1,6 @@
 //! Changes of policies and CAs that open or close more than they seem to.
 
 use fleetline_access::audit::Audit;
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
 
 use crate::integration::client::Reply;
@@ -28,51 +27,44 @@ async fn hub_with(field: &str, entries: Value) -> (World, Value) {
     (world, emptied)
 }
 
-async fn apply(world: &World, policies: &Value, allows_all: bool) -> Value {
-    let file = json!({ "sections": { "policies": policies }, "allowAll": allows_all });
+async fn apply(world: &World, policies: &Value) -> Value {
+    let file = json!({ "sections": { "policies": policies } });
     world.owner("POST", "/hub/apply", &[], &file.to_string()).await.json()
 }
 
 #[tokio::test]
-async fn the_last_stream_is_removed_only_on_request() {
-    let (world, emptied) = hub_with("streams", json!(["alarms"])).await;
-    let before = get(&world, "policies").await;
-    let mut absent = emptied.clone();
-    absent["app"].as_object_mut().unwrap().remove("streams");
-    for policies in [&emptied, &absent] {
-        let reply = put(&world, "policies", policies).await;
-        assert!(reply.status == 400 && reply.error_text().contains("the whole hub"), "{reply:?}");
-        let report = apply(&world, policies, false).await;
-        assert!(report["problems"].to_string().contains("the whole hub"), "{report}");
-        assert_eq!(get(&world, "policies").await, before);
+async fn an_emptied_or_dropped_list_is_refused_and_a_star_lifts_the_limit() {
+    for (field, entry) in [("devices", "plant-*"), ("actions", "twins/read"), ("streams", "alarms")] {
+        let (world, emptied) = hub_with(field, json!([entry])).await;
+        let before = get(&world, "policies").await;
+        let mut dropped = emptied.clone();
+        dropped["app"].as_object_mut().unwrap().remove(field);
+        let mut new = before.clone();
+        new["new"] = emptied["app"].clone();
+        for policies in [&emptied, &dropped, &new] {
+            let reply = put(&world, "policies", policies).await;
+            assert!(reply.status == 400 && reply.error_text().contains("`*`"), "{reply:?}");
+            let report = apply(&world, policies).await;
+            assert!(report["problems"].to_string().contains("`*`"), "{report}");
+            assert_eq!(get(&world, "policies").await, before);
+        }
+        dropped["app"]["devices"] = json!(["*"]);
+        dropped["app"]["actions"] = json!(["*"]);
+        let report = put(&world, "policies?report=true", &dropped).await.json();
+        assert!(report["access"].to_string().contains("policy app gains on the whole hub"), "{report}");
     }
-    let report = put(&world, "policies?allowAll=true&report=true", &emptied).await.json();
-    assert!(report["access"].to_string().contains("policy app gains"), "{report}");
-    assert!(!get(&world, "policies").await["app"].to_string().contains("alarms"));
 }
 
 #[tokio::test]
-async fn other_emptied_lists_get_a_warning_a_question_or_a_refusal() {
-    for (field, entries) in [("devices", json!(["plant-*"])), ("actions", json!(["twins/read"]))] {
-        let (world, emptied) = hub_with(field, entries).await;
-        let limited = get(&world, "policies").await;
-        assert_eq!(put(&world, "policies?ask=true", &emptied).await.status, 409);
-        assert_eq!(get(&world, "policies").await, limited);
-
-        let reply = put(&world, "policies", &emptied).await;
-        assert_eq!(reply.status, 204);
-        assert!(reply.header("warning").unwrap().contains("policy app gains"), "{reply:?}");
-        assert_eq!(put(&world, "policies", &limited).await.header("warning"), None);
-
-        assert_eq!(put(&world, "access", &json!({ "refuseEmptyLists": true })).await.status, 204);
-        // A script that knows only the IP rules doesn't turn the option off.
-        assert_eq!(put(&world, "access", &json!({})).await.status, 204);
-        assert_eq!(put(&world, "policies", &emptied).await.status, 400);
-        assert!(apply(&world, &emptied, false).await["problems"].to_string().contains(field));
-        assert_eq!(get(&world, "policies").await, limited);
-        apply(&world, &emptied, true).await;
-        assert_ne!(get(&world, "policies").await, limited);
-    }
+async fn a_back_end_neither_reads_keys_nor_creates_policies() {
+    let (world, _) = hub_with("rights", json!(["registryWrite", "serviceConnect"])).await;
+    let policies = get(&world, "policies").await.to_string();
+    let login = world.policy("app");
+    assert_eq!(world.request(&login, "GET", "/devices", &[], b"").await.status, 200);
+    assert_eq!(world.request(&login, "GET", "/hub/settings/policies", &[], b"").await.status, 401);
+    let reply =
+        world.request(&login, "PUT", "/hub/settings/policies", &["If-Match: *"], policies.as_bytes()).await;
+    assert_eq!(reply.status, 401);
 }
 
 #[tokio::test]
@@ -92,50 +84,9 @@ async fn the_audit_log_has_the_difference_without_keys() {
     assert!(!line.contains(new_key) && !line.contains(POLICY_KEY), "{line}");
 }
 
-fn ca(name: &str, serial: u64) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.serial_number = Some(serial.into());
-    params
-}
-
 #[tokio::test]
-async fn a_ca_keeps_its_proof_for_as_long_as_it_keeps_its_key() {
-    let world = World::new();
-    let (key, other_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
-    let first = ca("root", 1).self_signed(&key).unwrap().pem();
-    let renewed = ca("root", 2).self_signed(&key).unwrap().pem();
-    let foreign = ca("root", 3).self_signed(&other_key).unwrap().pem();
-    let issuer = Issuer::new(ca("root", 1), key);
-    let intermediate = ca("factory", 4).signed_by(&other_key, &issuer).unwrap().pem();
-    let rows = [
-        (renewed.clone(), true),
-        (format!("{renewed}{intermediate}"), true),
-        (format!("{renewed}{foreign}"), false),
-        (foreign, false),
-    ];
-    for (pem, keeps_proof) in rows {
-        put(&world, "authorities", &json!({})).await;
-        put(&world, "authorities", &json!({ "root": { "pem": first } })).await;
-        let code = world.owner("POST", "/hub/authorities/root/code", &[], "").await.json();
-        let proof = ca(code["code"].as_str().unwrap(), 5).signed_by(&other_key, &issuer).unwrap();
-        let proof = json!({ "certificate": proof.pem() }).to_string();
-        world
-            .owner("POST", "/hub/authorities/root/verify", &["Content-Type: application/json"], &proof)
-            .await;
-        assert!(world.hub.settings().authorities["root"].verified);
-
-        let reply = put(&world, "authorities", &json!({ "root": { "pem": pem } })).await;
-        assert_eq!(world.hub.settings().authorities["root"].verified, keeps_proof);
-        let warning = reply.header("warning").unwrap_or_default();
-        assert_eq!(warning.contains("no longer verified"), !keeps_proof, "{warning}");
-    }
-}
-
-#[tokio::test]
-async fn a_change_of_a_twin_shows_nothing_to_a_policy_that_excludes_twins() {
-    for (actions, shows_twin) in [("twins/write", true), ("!twins/read", false)] {
+async fn a_change_of_a_twin_shows_nothing_to_a_policy_that_may_not_read_twins() {
+    for (actions, shows_twin) in [("*", true), ("twins/write", false), ("!twins/read", false)] {
         let (world, _) = hub_with("actions", json!([actions])).await;
         world.add_device("d").await;
         let twin = json!({ "tags": { "a": "hunter2" }, "properties": { "desired": { "b": "hunter2" } } });

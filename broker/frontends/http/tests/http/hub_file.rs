@@ -285,7 +285,7 @@ async fn an_export_of_several_pages_has_every_device() {
 #[tokio::test]
 async fn a_file_needs_the_actions_of_its_sections() {
     let world = world();
-    let policy = json!({ "rights": ["registryWrite", "serviceConnect"], "actions": ["!twins/write"], "primaryKey": POLICY_KEY });
+    let policy = json!({ "rights": ["registryWrite", "serviceConnect", "manage"], "actions": ["!twins/write"], "primaryKey": POLICY_KEY });
     apply(&world, json!({ "policies": { "limited": policy } }), false).await;
     let body = json!({ "sections": plant() }).to_string();
     assert_eq!(
@@ -384,7 +384,8 @@ async fn empty_lists_of_a_verbatim_setting_do_not_change_the_export() {
 
 #[tokio::test]
 async fn taking_rights_from_the_owner_policy_gets_a_warning() {
-    let policies = json!({ "admin": { "rights": ["registryWrite", "serviceConnect"] }, "iothubowner": { "rights": ["registryRead"] } });
+    let policies =
+        json!({ "admin": { "rights": ["manage"] }, "iothubowner": { "rights": ["registryRead"] } });
     let body = json!({ "sections": { "policies": policies } }).to_string();
     let report = world().owner("POST", "/hub/plan", &[], &body).await.json();
     assert!(report["warnings"].to_string().contains("iothubowner loses rights"), "{report}");

@@ -4,6 +4,7 @@
 mod access_changes;
 mod audit;
 mod client;
+mod deletions;
 mod device_scopes;
 mod digital_twins;
 mod events;
@@ -19,6 +20,7 @@ mod people;
 mod queries;
 mod registry;
 mod rest_api;
+mod restricted_changes;
 mod restrictions;
 mod sdks;
 mod settings;

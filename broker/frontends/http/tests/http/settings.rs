@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use fleetline_settings::SETTINGS;
 use fleetline_settings::definitions::signalr::SIGNALR;
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
@@ -232,51 +231,6 @@ async fn realtime() {
     assert_eq!(put(whole.clone()).await, 204);
     assert_eq!(world.hub.settings().json(&SIGNALR), whole);
     assert_eq!(world.owner("GET", "/hub/settings/realtime", &[], "").await.status, 200);
-}
-
-/// A CA is trusted once its owner has signed the code, and can't be declared verified in another way.
-#[tokio::test]
-async fn authorities_are_proved() {
-    let world = World::new();
-    let key = KeyPair::generate().unwrap();
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, "root");
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let pem = params.self_signed(&key).unwrap().pem();
-    let given = json!({"root": {"pem": pem, "verified": true, "code": "mine"}}).to_string();
-    assert_eq!(world.owner("PUT", "/hub/settings/authorities", &["If-Match: *"], &given).await.status, 204);
-    let known = world.hub.settings().authorities["root"].clone();
-    assert!(!known.verified && known.code.is_empty());
-
-    let code = world.owner("POST", "/hub/authorities/root/code", &[], "").await.json()["code"]
-        .as_str()
-        .unwrap()
-        .to_owned();
-    let issuer = Issuer::new(params, key);
-    let proof = |name: &str| {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap().pem()
-    };
-    let verify = async |pem: String| {
-        let body = json!({ "certificate": pem }).to_string();
-        world
-            .owner("POST", "/hub/authorities/root/verify", &["Content-Type: application/json"], &body)
-            .await
-            .status
-    };
-    assert_eq!(verify(proof("other")).await, 400);
-    assert_eq!(verify("no pem".to_owned()).await, 400);
-    assert_eq!(verify(proof(&code)).await, 204);
-    assert!(world.hub.settings().authorities["root"].verified);
-    // Written back as it was, it stays proved; another certificate of the name doesn't.
-    let same = json!({"root": {"pem": pem, "verified": false}}).to_string();
-    assert_eq!(world.owner("PUT", "/hub/settings/authorities", &["If-Match: *"], &same).await.status, 204);
-    assert!(world.hub.settings().authorities["root"].verified);
-    let other = json!({"root": {"pem": proof("x"), "verified": true}}).to_string();
-    assert_eq!(world.owner("PUT", "/hub/settings/authorities", &["If-Match: *"], &other).await.status, 204);
-    assert!(!world.hub.settings().authorities["root"].verified);
-    assert_eq!(world.owner("POST", "/hub/authorities/none/code", &[], "").await.status, 404);
 }
 
 #[tokio::test]

@@ -119,11 +119,11 @@ pub fn validate_chain(ca: &TrustedCa, shown: &ShownCertificate, now_secs: u64) -
     }
 }
 
-/// Whether a certificate has a valid, unrevoked path to a verified CA that may issue certificates for its device.
+/// Whether a certificate has a valid, unrevoked path to an active CA that may issue certificates for its device.
 pub fn is_chained(settings: &HubSettings, shown: &ShownCertificate, now_secs: u64) -> bool {
     let validators = settings.cache.verifiers(|| {
-        let verified = settings.authorities.iter().filter(|(_, authority)| authority.verified);
-        verified.filter_map(|(name, authority)| Validator::new(name, authority)).collect::<Vec<Validator>>()
+        let active = settings.authorities.iter().filter(|(_, authority)| !authority.inactive);
+        active.filter_map(|(name, authority)| Validator::new(name, authority)).collect::<Vec<Validator>>()
     });
     // The common name of a module is `device/module`.
     let device = shown.proof.common_name.split('/').next().unwrap_or_default();
@@ -193,15 +193,15 @@ pub(super) mod tests {
         (*shown(Some(&chain)).unwrap()).clone()
     }
 
-    /// Only a verified CA counts, and not another CA with the same name.
+    /// Only an active CA counts, and not another CA with the same name.
     #[test]
     fn chains() {
         let (issuer, pem) = authority("hub ca");
         let (other, _) = authority("hub ca");
-        let settings = |verified| HubSettings {
+        let settings = |is_active: bool| HubSettings {
             authorities: BTreeMap::from([(
                 "ca".to_owned(),
-                DeviceAuthority { pem: pem.clone(), verified, ..DeviceAuthority::default() },
+                DeviceAuthority { pem: pem.clone(), inactive: !is_active, ..DeviceAuthority::default() },
             )]),
             ..HubSettings::default()
         };
@@ -230,13 +230,7 @@ pub(super) mod tests {
         };
         let admits = |devices: &[&str], crl: &str, id: &str, serial| {
             let devices = devices.iter().map(|id| (*id).to_owned()).collect();
-            let authority = DeviceAuthority {
-                pem: pem.clone(),
-                verified: true,
-                code: String::new(),
-                devices,
-                crl: crl.into(),
-            };
+            let authority = DeviceAuthority { pem: pem.clone(), inactive: false, devices, crl: crl.into() };
             let authorities = BTreeMap::from([("supplier".to_owned(), authority)]);
             let settings = HubSettings { authorities, ..HubSettings::default() };
             is_chained(&settings, &certified(id, serial), 1_800_000_000)
@@ -282,8 +276,7 @@ pub(super) mod tests {
         ] {
             for pem in [root_pem.clone(), format!("{root_pem}{}", middle.pem())] {
                 assert_eq!(TrustedCa::check(&pem, &lists.concat()), Ok(()));
-                let authority =
-                    DeviceAuthority { pem, verified: true, crl: lists.concat(), ..Default::default() };
+                let authority = DeviceAuthority { pem, crl: lists.concat(), ..Default::default() };
                 let authorities = BTreeMap::from([("root".to_owned(), authority)]);
                 let settings = HubSettings { authorities, ..HubSettings::default() };
                 let admitted = chains.iter().filter(|(_, chain)| {
@@ -314,7 +307,7 @@ pub(super) mod tests {
             let mut settings = HubSettings::default();
             for (name, pem) in &entries {
                 let crl = if *name == owner { crl.clone() } else { String::new() };
-                let entry = DeviceAuthority { pem: pem.clone(), verified: true, crl, ..Default::default() };
+                let entry = DeviceAuthority { pem: pem.clone(), crl, ..Default::default() };
                 settings.authorities.insert((*name).to_owned(), entry);
             }
             for presented in [&chain[..1], &chain[..]] {

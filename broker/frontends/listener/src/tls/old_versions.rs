@@ -131,8 +131,7 @@ mod tests {
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let middle = CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &root).unwrap();
         let accepts = |chain: &[CertificateDer<'_>], crl: &str, now| {
-            let authority =
-                DeviceAuthority { pem: pem.clone(), verified: true, crl: crl.into(), ..Default::default() };
+            let authority = DeviceAuthority { pem: pem.clone(), crl: crl.into(), ..Default::default() };
             let authorities = BTreeMap::from([("root".to_owned(), authority)]);
             is_chained(&HubSettings { authorities, ..Default::default() }, &shown(Some(chain)).unwrap(), now)
         };

@@ -83,7 +83,7 @@ async fn a_connection_ends_when_its_key_ca_or_ip_rule_is_revoked() {
         "the certificate isn't checked again until the settings change"
     );
     world.hub.set(|settings| {
-        let other = DeviceAuthority { pem: "other".into(), verified: true, ..DeviceAuthority::default() };
+        let other = DeviceAuthority { pem: "other".into(), ..DeviceAuthority::default() };
         settings.authorities.insert("other".into(), other);
     });
     assert_revoked(&mut by_authority).await;

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use fleetline_cluster::ControlState;
 use fleetline_health::{Certificate, Finding, State};
 use fleetline_pki::Lifetime;
-use fleetline_settings::definitions::authorities::{AUTHORITIES, VERIFIED};
+use fleetline_settings::definitions::authorities::{AUTHORITIES, INACTIVE};
 use fleetline_settings::trusted_ca;
 
 use super::Certificates;
@@ -32,7 +32,7 @@ impl Certificates {
         let expiries = self.expiries().into_iter();
         let own = expiries.filter_map(|(certificate, until)| certificate.finding(self.node, until, now_s));
         let state = self.apps.control_state().unwrap_or_default();
-        own.chain(device_authority_findings(&state, now_s)).chain(unverified_authorities(&state)).collect()
+        own.chain(device_authority_findings(&state, now_s)).chain(inactive_authorities(&state)).collect()
     }
 
     /// Sets the metric of every certificate.
@@ -87,22 +87,22 @@ pub(super) fn device_authority_findings(state: &ControlState, now_s: i64) -> Vec
     findings.collect()
 }
 
-/// One issue for each device CA that admits no device, because nobody has proved possession of its key.
-fn unverified_authorities(state: &ControlState) -> Vec<Finding> {
+/// One issue for each device CA that is inactive.
+fn inactive_authorities(state: &ControlState) -> Vec<Finding> {
     let authorities = AUTHORITIES.to_json(&state.hub_value(AUTHORITIES.name));
-    let unverified =
-        authorities.as_object().into_iter().flatten().filter(|(_, authority)| authority[VERIFIED] != true);
+    let inactive =
+        authorities.as_object().into_iter().flatten().filter(|(_, authority)| authority[INACTIVE] == true);
     let finding = |name: &String| {
-        let what = format!("the device CA {name} is not verified, so it admits no device");
+        let what = format!("the device CA {name} is inactive, so it admits no device");
         let todo = format!(
-            "run `fleetline hub verify-ca {name}`, or remove the CA from the hub setting `authorities`"
+            "to trust it, run `fleetline hub settings set authorities {name}.pem=@FILE`; or else remove it from that setting"
         );
         Finding {
             subject: name.clone(),
-            ..Finding::new("device-authority-unverified", State::Degraded, what, &todo)
+            ..Finding::new("device-authority-inactive", State::Degraded, what, &todo)
         }
     };
-    unverified.map(|(name, _)| finding(name)).collect()
+    inactive.map(|(name, _)| finding(name)).collect()
 }
 
 /// The lifetime of the certificate in a PEM chain that expires first. Clients refuse the chain from then on.

@@ -74,18 +74,6 @@ export function confirmDialog(title, consequence, action, run) {
 }
 
 /**
- * Asks a question in the middle of an action.
- * @param {string} title
- * @param {Content} content
- * @param {string} action The text of the button that agrees.
- * @returns {Promise<boolean>} Whether the user has agreed.
- */
-export const question = (title, content, action) => new Promise((resolve) => {
-  const dialog = formDialog({ title, content, action, run: async () => resolve(true), isDestructive: true });
-  dialog.addEventListener("close", () => resolve(false));
-});
-
-/**
  * Shows a result, such as a new key.
  * @param {string} title
  * @param {...Content} content

@@ -1,6 +1,6 @@
 // Reads and writes hub settings through the REST API.
 
-import { question, resultDialog } from "./dialog.js";
+import { resultDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import * as hub from "./hub.js";
 import { withCode } from "./widgets.js";
@@ -8,11 +8,8 @@ import { withCode } from "./widgets.js";
 /** How long to wait until this node has applied a change, and how often to look. */
 const APPLY_TIMEOUT_MS = 5000;
 const APPLY_POLL_MS = 50;
-/** The end of the refusal of an emptied list, from `access_change.rs`. The console offers a button instead. */
-const ALLOW_ALL_HINT = / To grant all, .*allowAll=true.*/;
 
 /** @typedef {{value: any, etag: string}} Stored A setting with its version. */
-/** @typedef {{ask: boolean, allowAll: boolean}} Flags */
 
 /** @param {string} name */
 const path = (name) => `hub/settings/${encodeURIComponent(name)}`;
@@ -33,49 +30,28 @@ export async function read(name) {
 }
 
 /**
- * Asks the user about a change that the hub has held back.
- * @param {import("./api.js").ApiError} error
- * @param {Flags} flags The flags of the request that has failed.
- * @returns {Promise<Flags>} The flags of the next request. Throws if there is none.
- */
-async function confirmed(error, flags) {
-  const reasons = error.message.split("\n").map((line) => h("p", null, withCode(line.replace(ALLOW_ALL_HINT, ""))));
-  if (error.status === 409 && flags.ask) {
-    if (await question("Make this change anyway?", reasons, "Change anyway")) return { ...flags, ask: false };
-  } else if (error.status === 400 && !flags.allowAll && ALLOW_ALL_HINT.test(error.message)) {
-    if (await question("The hub has refused to allow all", reasons, "Allow all and save")) return { ...flags, allowAll: true };
-  } else if (error.status === 412) {
-    throw new Error("The setting has changed since you opened it, so nothing was saved. Reload the page and try again.", { cause: error });
-  } else {
-    throw error;
-  }
-  throw new Error("Nothing was saved.", { cause: error });
-}
-
-/**
  * @param {string} name
  * @param {Stored} changed The new value, with the version that it is based on.
- * @param {Flags} flags
  * @returns {Promise<{access: string[], warnings: string[]}>}
  */
-async function put(name, changed, flags) {
+async function put(name, changed) {
   try {
-    return await hub.call("PUT", hub.withQuery(path(name), { report: true, ...flags }), changed.value, { "if-match": changed.etag });
+    return await hub.call("PUT", hub.withQuery(path(name), { report: true }), changed.value, { "if-match": changed.etag });
   } catch (error) {
-    return put(name, changed, await confirmed(error, flags));
+    if (error.status !== 412) throw error;
+    throw new Error("The setting has changed since you opened it, so nothing was saved. Reload the page and try again.", { cause: error });
   }
 }
 
 /**
- * Replaces a setting, unless it has changed since it was read. It asks first if the change opens more than it seems to. Afterwards it
- * shows the warnings, and who has gained or lost access.
+ * Replaces a setting, unless it has changed since it was read. Afterwards it shows the warnings, and who has gained or lost access.
  * @param {string} name
  * @param {any} value
  * @param {string} etag The version that `value` is based on.
  * @param {{title: string, content: import("./widgets.js").Content}} [result] The caller's own result, for the same dialog.
  */
 export async function write(name, value, etag, result) {
-  const { access, warnings } = await put(name, { value, etag }, { ask: true, allowAll: false });
+  const { access, warnings } = await put(name, { value, etag });
   // The cluster has stored the change, but this node may apply it a moment later. A failed read doesn't undo the change.
   const deadline = Date.now() + APPLY_TIMEOUT_MS;
   const isOld = () => read(name).then((stored) => stored.etag === etag, () => false);

@@ -89,7 +89,9 @@ function inputEditor({ schema, value, label }, control, text, parse, moreHint) {
   const initial = control.value;
   const read = () => {
     if (control.value === initial) return value;
-    return control.value.trim() === "" ? undefined : parse(control.value);
+    if (control.value.trim() !== "") return parse(control.value);
+    // The hub keeps an omitted restriction.
+    return "x-restriction" in schema ? schema.default : undefined;
   };
   return { element: labeled(label, control, hint(schema, moreHint)), read };
 }

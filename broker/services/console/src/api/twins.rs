@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use fleetline_access::console_token::ConsoleSession;
+use fleetline_access::{Action, Resource};
 use fleetline_devices::{Condition, DeviceView, Op, PatchTwin};
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use fleetline_twins::Section;
@@ -46,7 +47,7 @@ pub(crate) async fn change(
     let partition = partition_of_key(device.as_bytes(), console.devices.partitions());
     let reply = console.devices.change(partition, Op::PatchTwin(patch)).await?;
     let mut twin = reply.twin.ok_or_else(|| error::stored("twin", "the leader returned no twin"))?;
-    if call.principal.is_excluded_from("twins/read") {
+    if !call.principal.may(Action::ReadTwins, Resource::Device(device)) {
         let empty = Bytes::from(Section::new(0).encode());
         (twin.tags, twin.desired, twin.reported) = (Bytes::new(), empty.clone(), empty);
     }

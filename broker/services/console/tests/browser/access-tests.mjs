@@ -10,8 +10,8 @@ export const ACCESS_TESTS = [];
 /** @type {(name: string, hash: string, steps: (page: any, server: any) => Promise<void>, statuses?: string[]) => unknown} */
 const test = (name, hash, steps, statuses = []) => ACCESS_TESTS.push([name, hash, steps, statuses]);
 
-const REFUSAL = "partner.streams: a list without a granted entry covers the whole hub. To revoke all access, delete the whole entry.";
-const SURPRISE = "service.devices: a list without a granted entry covers all devices";
+const REFUSAL = "service.devices: the list must not be empty";
+const WARNING = "policy service can't use its action devices/read";
 const GAIN = "policy service gains on the whole hub: twins/read";
 
 const total = (page, text) => page.locator(".list-foot").getByText(text, { exact: true }).waitFor();
@@ -72,53 +72,24 @@ test("access: the hub filters the audit log", "#/audit", async (page, server) =>
   assert.deepEqual(searches.at(-1), { ...filters, since: String(since), until: String(since + 999) });
 });
 
-test("access: an emptied list is saved only after a confirmation, and its gain is shown", "#/about", async (page, server) => {
+test("access: a refused list keeps its form, and the gain of a star is shown", "#/about", async (page, server) => {
   const { admin } = server;
   admin.settings.policies.service.devices = ["plant-*"];
-  admin.effects = { surprise: SURPRISE, access: [GAIN], warnings: [SURPRISE] };
+  admin.effects = { refusal: REFUSAL };
   await go(page, "#/policies");
   await row(page, "only the devices plant-*").waitFor();
   await press(page, "Edit");
   await field(page, "devices").fill("");
   await press(dialog(page), "Save");
-  await dialog(page).getByText(SURPRISE).waitFor();
-  // Enter doesn't agree, and the form keeps its input.
-  await page.keyboard.press("Enter");
-  await dialog(page).getByText("Nothing was saved.").waitFor();
-  assert.deepEqual(admin.settings.policies.service.devices, ["plant-*"]);
+  await dialog(page).getByRole("alert").getByText(REFUSAL).waitFor();
+  admin.effects = { access: [GAIN], warnings: [WARNING] };
+  await field(page, "devices").fill("*");
   await press(dialog(page), "Save");
-  await press(page, "Change anyway");
   await dialog(page).getByText(GAIN).waitFor();
-  assert.deepEqual([await reported(page, "Warnings"), await reported(page, "Changes of access")], [[SURPRISE], [GAIN]]);
+  assert.deepEqual([await reported(page, "Warnings"), await reported(page, "Changes of access")], [[WARNING], [GAIN]]);
   await finish(page, "Done");
   await row(page, "the whole hub").waitFor();
-  assert.deepEqual(admin.writeFlags, ["ask", "ask", ""]);
-}, ["409"]);
-
-test("access: after a refusal, allowing all is explicit, and other surprises are still asked", "#/settings/policies", async (page, server) => {
-  const { admin } = server;
-  admin.effects = { refusal: `${REFUSAL} To grant all, add --allow-all, or allowAll=true over REST`, surprise: SURPRISE, access: [GAIN] };
-  await field(page, "devices").fill("pump");
-  await press(page, "Save");
-  await press(dialog(page), "Apply");
-  await dialog(page).getByText(REFUSAL, { exact: true }).waitFor();
-  await page.keyboard.press("Escape");
-  await dialog(page).getByText("Nothing was saved.").waitFor();
-  await press(dialog(page), "Apply");
-  await press(page, "Allow all and save");
-  await page.getByRole("button", { name: "Change anyway" }).waitFor();
-  assert.equal(admin.settingsVersion, 1);
-  await press(page, "Change anyway");
-  await dialog(page).getByText(GAIN).waitFor();
-  await finish(page, "Done");
-  assert.deepEqual(admin.writeFlags, ["ask", "ask", "ask allowAll", "allowAll"]);
-
-  admin.effects = { refusal: "devices: this is no device ID" };
-  await field(page, "devices").fill("#");
-  await press(page, "Save");
-  await press(dialog(page), "Apply");
-  await page.getByRole("dialog", { name: "Change the setting policies?" }).getByRole("alert").getByText("this is no device ID").waitFor();
-}, ["400", "409"]);
+}, ["400"]);
 
 test("access: a new policy's keys and gains are in one dialog", "#/policies", async (page, server) => {
   server.admin.effects = { access: [GAIN] };
@@ -132,7 +103,7 @@ test("access: a new policy's keys and gains are in one dialog", "#/policies", as
 });
 
 test("access: a stream policy shows its streams, and leads to its effective permissions", "#/about", async (page, server) => {
-  server.admin.settings.policies.partner = { rights: ["serviceConnect"], primaryKey: "MQ==", secondaryKey: "Mg==", devices: [], streams: ["orders"] };
+  server.admin.settings.policies.partner = { rights: ["serviceConnect"], primaryKey: "MQ==", secondaryKey: "Mg==", streams: ["orders"] };
   await go(page, "#/policies");
   await row(page, "only the streams orders").getByRole("link", { name: "partner" }).click();
   await fact(page, "Covers", "only the streams orders");

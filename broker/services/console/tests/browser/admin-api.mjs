@@ -85,7 +85,7 @@ export class AdminApi {
     /** @type {Record<string, any>} */
     this.settings = {
       "alarm-rules": { hot: { when: "$body.temp > 80", for: 300, severity: "critical" }, silent: { target: "tags.type = 'boiler'", silentFor: 600, severity: "warning" } },
-      policies: { service: { rights: ["serviceConnect"], primaryKey: "MQ==", secondaryKey: "Mg==", devices: [] } },
+      policies: { service: { rights: ["serviceConnect"], primaryKey: "MQ==", secondaryKey: "Mg==", devices: ["*"] } },
       routing: {
         routes: [{ name: "hot", source: "DeviceMessages", condition: "$body.temp > 80", endpointNames: ["pager"] }],
         endpoints: { pager: { kind: "webhook", url: "https://pager.example/hook", token: "top-secret" } },
@@ -99,10 +99,8 @@ export class AdminApi {
       },
     };
     this.settingsVersion = 1;
-    /** @type {{refusal?: string, surprise?: string, access?: string[], warnings?: string[]}} What the hub says about a changed setting. */
+    /** @type {{refusal?: string, access?: string[], warnings?: string[]}} What the hub says about a changed setting. */
     this.effects = {};
-    /** @type {string[]} The flags of each request that changes a setting. */
-    this.writeFlags = [];
   }
 
   /**
@@ -199,11 +197,8 @@ export class AdminApi {
     const etag = `"${this.settingsVersion}"`;
     if (request.method === "GET") return send(200, this.settings[name], undefined, { etag });
     if (request.headers["if-match"] !== etag) return send(412, { Message: "the setting has changed since it was read" });
-    const flags = ["ask", "allowAll"].filter((flag) => query.get(flag) === "true");
-    const { refusal, surprise, access = [], warnings = [] } = this.effects;
-    this.writeFlags.push(flags.join(" "));
-    if (refusal && !flags.includes("allowAll")) return send(400, { Message: refusal });
-    if (surprise && flags.includes("ask")) return send(409, { Message: surprise });
+    const { refusal, access = [], warnings = [] } = this.effects;
+    if (refusal) return send(400, { Message: refusal });
     this.settings[name] = JSON.parse(body);
     this.settingsVersion += 1;
     return query.get("report") === "true" ? send(200, { version: this.settingsVersion, access, warnings }) : send(204, "");

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleetline_access::{Action, Resource};
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::{HubError, ReadFrom};
@@ -269,6 +270,12 @@ pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: Res
         )
     };
     let tallies = routing.endpoints.keys().map(tally).collect::<Result<Vec<Tally>, RestError>>()?;
+    // Even the number of matches reveals the content of messages.
+    let reads_topics = tallies.iter().any(|tally| tally.origins.contains(&Origin::Topics));
+    if reads_topics && !request.principal.may(Action::ListenMqtt, Resource::Hub) {
+        let text = "a test of routes that read MQTT topics needs the action mqtt/listen";
+        return Err(RestError::new(StatusCode::UNAUTHORIZED, text));
+    }
     let mut sources = partitions::all(&*delivery.cluster);
     sources.retain(|(_, origin)| tallies.iter().any(|tally| tally.origins.contains(origin)));
 

@@ -144,14 +144,9 @@ async fn a_referenced_ca_keeps_its_limits_and_its_revocation_list() {
         params.serial_number = Some(serial.into());
         presenting(id, &[&signed(params, Some(&root))])
     };
-    let trust = |verified, crl: String| {
-        let authority = DeviceAuthority {
-            pem: root.pem(),
-            verified,
-            crl,
-            devices: vec!["a-*".into()],
-            code: String::new(),
-        };
+    let trust = |is_active: bool, crl: String| {
+        let authority =
+            DeviceAuthority { pem: root.pem(), inactive: !is_active, crl, devices: vec!["a-*".into()] };
         world.hub.set(|settings| settings.authorities = [("plant".to_owned(), authority)].into());
     };
     let group = x509("caReferences", &json!({ "primary": "plant" }));

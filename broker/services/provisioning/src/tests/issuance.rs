@@ -21,7 +21,7 @@ fn csr(name: &str, key: &KeyPair) -> String {
 }
 
 fn put_authority(world: &World, ca: &CertificateParams, key: &KeyPair, more: &Value) {
-    let authority = json!({ "pem": ca.self_signed(key).unwrap().pem(), "verified": true });
+    let authority = json!({ "pem": ca.self_signed(key).unwrap().pem() });
     world.hub.put("authorities", json!({ "ops": with(authority, more) }).to_string());
 }
 
@@ -121,7 +121,7 @@ async fn an_issuer_that_cannot_sign_fails_the_registration() {
     let mut expired = params("ops");
     expired.not_after = date_time_ymd(1999, 1, 1);
     for (ca, key, more, expected) in [
-        (params("ops"), &key, json!({ "verified": false }), "not a verified CA"),
+        (params("ops"), &key, json!({ "inactive": true }), "not an active CA"),
         (params("ops"), &key, json!({ "devices": ["valve-*"] }), "restricted to other devices"),
         (params("ops"), &other, json!({}), "doesn't belong to its certificate"),
         (expired, &key, json!({}), "has expired"),
@@ -146,7 +146,7 @@ async fn an_issuer_that_cannot_sign_fails_the_registration() {
 async fn a_failure_that_no_device_repeats_is_forgotten_within_a_minute() {
     let world = World::new();
     let key = with_issuer(&world).await;
-    put_authority(&world, &params("ops"), &key, &json!({ "verified": false }));
+    put_authority(&world, &params("ops"), &key, &json!({ "inactive": true }));
     request(&world, csr("pump", &key)).await.unwrap();
     assert_eq!(world.second.health_issues().len(), 1);
     tokio::time::pause();

@@ -11,6 +11,7 @@ use fleetline_values::Unit;
 use serde::{Deserialize, Serialize};
 
 use super::validation;
+use crate::url_credentials::{hidden_suffix, hidden_value};
 use crate::{Property, Schema, checks, object, one_of, setting_enum};
 
 /// A destination of routes.
@@ -447,8 +448,13 @@ pub(super) const ENDPOINT: Schema = object![
     ),
     Property::new(
         "headers",
-        "`webhook`: fixed request headers. Their values are not treated as secrets.",
-        Schema::map("HEADER", validation::header_name, &Schema::text(validation::header_value), 16),
+        "`webhook`: fixed request headers. Their values are secrets.",
+        Schema::map(
+            "HEADER",
+            validation::header_name,
+            &Schema::text(validation::header_value).redacted(hidden_value),
+            16
+        ),
     ),
     Property::new(
         "maxEventsPerBatch",
@@ -468,8 +474,8 @@ pub(super) const ENDPOINT: Schema = object![
     ),
     Property::new(
         "urlSuffix",
-        "`webhook`: a template for segments and parameters that are added to the URL. It is not treated as a secret.",
-        TEXT,
+        "`webhook`: a template for segments and parameters that are added to the URL. Keys in it are secrets.",
+        TEXT.redacted(hidden_suffix),
     ),
     Property::new("username", "`influxdb`, `kafka`: the user name.", TEXT),
     Property::new("password", "`postgres`, `influxdb`, `kafka`: the password.", SECRET),

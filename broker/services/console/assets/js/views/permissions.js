@@ -16,7 +16,7 @@ const everyone = async () => (await hub.call("GET", "hub/permissions/all")).perm
  */
 export function coverage({ devices = [], streams = [] }) {
   if (streams.length > 0) return ["only the streams ", codeList(streams, "")];
-  return devices.length > 0 ? ["only the devices ", codeList(devices, "")] : h("span", { class: "nowrap" }, "the whole hub");
+  return devices.length > 0 && !devices.includes("*") ? ["only the devices ", codeList(devices, "")] : h("span", { class: "nowrap" }, "the whole hub");
 }
 
 /**

@@ -48,7 +48,14 @@ function showKeys(policies, name) {
  */
 function permissionsEditor({ schema }, policy) {
   const properties = Object.entries(schema.properties).filter(([, property]) => !property.writeOnly);
-  return editor({ ...schema, properties: Object.fromEntries(properties) }, policy);
+  const { element, read } = editor({ ...schema, properties: Object.fromEntries(properties) }, policy);
+  // A form can't omit a list that the policy had. Devices that the user has entered replace the emptied streams, and the reverse.
+  const withoutReplacedList = (/** @type {Policy} */ changed) => {
+    if (changed.streams?.length === 0 && changed.devices?.length > 0) delete changed.streams;
+    if (changed.devices?.length === 0 && changed.streams?.length > 0) delete changed.devices;
+    return changed;
+  };
+  return { element, read: () => withoutReplacedList(read()) };
 }
 
 /** @param {Policies} policies */
