@@ -1,6 +1,7 @@
 //! Periodic background tasks of a node.
 
 pub(crate) mod compaction;
+pub(crate) mod holds;
 pub(crate) mod log_cache;
 pub(crate) mod log_checkpoints;
 pub(crate) mod record_ages;

@@ -36,6 +36,8 @@ use fleetline_provisioning::Provisioning;
 use fleetline_raft_driver::Driver;
 use fleetline_realtime::{Realtime, RealtimeOptions};
 use fleetline_realtime_protocol::connection_string::ConnectionString;
+use fleetline_runtime::holds::{HoldWatch, Holds};
+use fleetline_runtime::losses::LossReport;
 use fleetline_runtime::{Service, Services};
 use fleetline_topics_service::{Topics, TopicsOptions};
 use fleetline_workflows::{Workflows, WorkflowsOptions};
@@ -44,10 +46,14 @@ use tokio::time::Instant;
 
 pub use self::worker_kinds::HAS_WEBASSEMBLY;
 pub(crate) use self::worker_kinds::Kinds;
+use crate::control_group::Control;
 use crate::health::issues::{ServiceIssues, ServiceMetrics};
 use crate::hub::read_counter::ReadTotals;
 use crate::hub_name;
+use crate::maintenance::holds::led_replicas;
+use crate::maintenance::retention::policy_of;
 use crate::replicas::LocalReplicas;
+use crate::settings_lease::retention_poll::RetentionSettings;
 use crate::storage::data_dir::{DataDir, FrontPorts};
 
 /// The services of this node.
@@ -59,6 +65,7 @@ pub(crate) struct NodeServices {
     functions: Option<Arc<Functions>>,
     topics: Arc<Topics>,
     provisioning: Arc<Provisioning>,
+    holds: Holds,
 }
 
 /// The inputs of the services.
@@ -67,6 +74,7 @@ pub(crate) struct ServiceParts<'a> {
     pub(crate) scratch: &'a Path,
     pub(crate) data: &'a DataDir,
     pub(crate) hosting: Arc<LocalReplicas>,
+    pub(crate) control: Control,
     pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) connections: Arc<Connections>,
     /// Counts the records that stream readers have received.
@@ -134,6 +142,8 @@ impl NodeServices {
             hub_file.turned_off = functions.clone().resources();
         }
         let function_owners = functions.dead_letter_owners();
+        // Other nodes may run the functions that read this node's partitions.
+        let mut readers = functions.clone().readers();
         let functions = config.functions.then_some(functions);
 
         let mut all = Services::default();
@@ -150,7 +160,7 @@ impl NodeServices {
         all.add(trouble);
         all.add(uploads);
         all.add(topics.clone());
-        all.add(history::service(config, parts.data, cluster.clone(), parts.hosting, topics.clone()));
+        all.add(history::service(config, parts.data, cluster.clone(), parts.hosting.clone(), topics.clone()));
         fleetline_fleet::services(cluster.clone(), Some(firmware))
             .into_iter()
             .for_each(|service| all.add(service));
@@ -162,6 +172,13 @@ impl NodeServices {
         delivery.add_owners(function_owners);
         delivery.services().into_iter().for_each(|service| all.add(service));
         all.add(workflows);
+        readers.extend(all.readers());
+        let (holds, hosting, control) = (Holds::new(readers), parts.hosting, parts.control);
+        all.add(HoldWatch::new(cluster.clone(), holds.clone(), move || {
+            let RetentionSettings { streams, hub, level } = RetentionSettings::applied(&control);
+            led_replicas(&hosting, |partition| policy_of(partition, &streams, hub, level))
+        }));
+        all.add(LossReport::new(cluster.clone(), holds.clone()));
         all.add(outside_services);
         all.add(oidc_provider::OidcProvider::new(cluster.clone()));
         if !config.development {
@@ -176,7 +193,7 @@ impl NodeServices {
         if let Some(functions) = &functions {
             all.add(functions.clone());
         }
-        NodeServices { all, before_functions, functions, topics, provisioning }
+        NodeServices { all, before_functions, functions, topics, provisioning, holds }
     }
 
     /// The HTTP routes of all services, in order of precedence.
@@ -202,6 +219,11 @@ impl NodeServices {
     /// The MQTT broker, which the MQTT front end serves besides devices.
     pub(crate) fn topics(&self) -> Arc<Topics> {
         self.topics.clone()
+    }
+
+    /// The readers of all services, for retention.
+    pub(crate) fn holds(&self) -> Holds {
+        self.holds.clone()
     }
 
     /// Registers the devices that the front ends receive.

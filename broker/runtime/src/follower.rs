@@ -14,7 +14,9 @@ use fleetline_hub::stream::HubError;
 use fleetline_types::{Backoff, Offset, PartitionId};
 
 use crate::cursor::{Cursor, CursorStore, Start};
+use crate::losses;
 use crate::page::Page;
+use crate::readers::ReaderId;
 use crate::retry::Retry;
 
 /// The longest time that a read waits for new records.
@@ -31,6 +33,11 @@ pub trait Handler: Send {
     /// exceed [`Follower::max_age`]. The follower logs them.
     fn on_gap(&mut self, _records: u64) {}
 
+    /// The reader whose [`losses`] the follower stores, before it passes records that are deleted or lost.
+    fn reader(&self) -> Option<ReaderId> {
+        None
+    }
+
     /// The value of [`Cursor::save_limit`] after a page.
     fn save_limit(&self) -> Option<Offset> {
         None
@@ -40,6 +47,9 @@ pub trait Handler: Send {
 /// The handler that the follower's loop calls: a [`Handler`], or a [`CommitHandler`](crate::commit::CommitHandler).
 #[async_trait]
 pub(crate) trait Stage<S>: Send {
+    fn lost_by(&self) -> Option<ReaderId> {
+        None
+    }
     async fn start(&mut self) -> Result<(), HubError>;
     async fn gap(&mut self, records: u64) -> Result<(), HubError>;
     async fn page(&mut self, page: Page, cursor: &mut Cursor<S>) -> Result<Offset, HubError>;
@@ -47,6 +57,10 @@ pub(crate) trait Stage<S>: Send {
 
 #[async_trait]
 impl<S: Send, H: Handler> Stage<S> for H {
+    fn lost_by(&self) -> Option<ReaderId> {
+        self.reader()
+    }
+
     async fn start(&mut self) -> Result<(), HubError> {
         Ok(())
     }
@@ -180,6 +194,9 @@ impl Follower {
         let hub = cluster.hub();
         let page = Page::read(&*hub, cursor.partition(), cursor.next, self.read_bytes, wait).await?;
         if page.skipped > 0 {
+            if let Some(reader) = handler.lost_by() {
+                losses::record(cluster, &reader, page.partition, page.asked..page.first).await?;
+            }
             handler.gap(page.skipped).await?;
             self.log_gap(
                 page.partition,

@@ -129,6 +129,7 @@ impl Retention {
 pub fn name_partitions(streams: &StreamCatalog, partitions: &[PartitionId]) -> String {
     let name = |id: &PartitionId| match streams.of_partition(*id) {
         Some(stream) => format!("partition {} of the stream {}", id.index(), stream.name),
+        None if id.stream_number().is_some() => format!("partition {} of a deleted stream", id.index()),
         None if id.number_of_topics().is_some() => format!("topic partition {}", id.index()),
         None => format!("partition {}", id.index()),
     };

@@ -8,7 +8,9 @@
 //! | [`follower`] | process a partition's records at least once, from a stored [`cursor`] |
 //! | [`read_interval`] | read new records on a timer, while the log still has them in memory |
 //! | [`commit`] | store the changes that records cause in the same log entry as the follower's checkpoint |
-//! | [`lag`] | measure how far a reader is behind, and warn before retention deletes its records |
+//! | [`readers`] | declare the hub's own readers, whose [`holds`] make retention by time wait |
+//! | [`losses`] | store the records that such a reader has missed, until an operator acknowledges them |
+//! | [`lag`] | measure how far a reader is behind |
 //! | [`documents`] | keep small replicated values, with compare-and-set |
 //! | [`consumer_groups`] | list, reset and delete the consumer groups of applications |
 //! | [`rpc`] | call the same service on other nodes |
@@ -23,8 +25,8 @@
 //! | [`visible_start`] | learn where the deleted records of a Kafka topic or an event hub end |
 //!
 //! Everything here is written against the traits of `fleetline_hub`, so it runs unchanged on a real node and on the
-//! in-memory hub. Only [`ownership`], [`audit`], [`consumer_groups`] and [`visible_start`] define stored formats: each service
-//! names its own with a [`Codec`].
+//! in-memory hub. Only [`ownership`], [`audit`], [`consumer_groups`], [`losses`] and [`visible_start`] define stored formats:
+//! each service names its own with a [`Codec`].
 //!
 //! Not here: authorization (`fleetline_access`), and the logic of any service.
 #![deny(missing_docs)]
@@ -41,12 +43,15 @@ pub mod cursor;
 pub mod documents;
 pub mod follower;
 pub mod health;
+pub mod holds;
 pub mod lag;
 pub mod leader;
+pub mod losses;
 pub mod outbound;
 pub mod ownership;
 pub mod page;
 pub mod read_interval;
+pub mod readers;
 pub mod resources;
 pub mod retry;
 pub mod rpc;

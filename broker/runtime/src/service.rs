@@ -13,6 +13,7 @@ use futures::future::join_all;
 use tokio::task::JoinSet;
 
 use crate::health::Finding;
+use crate::readers::Readers;
 use crate::resources::Resources;
 
 /// A feature that runs on every node.
@@ -28,6 +29,11 @@ pub trait Service: Send + Sync + 'static {
 
     /// The sections of the hub file that the service stores.
     fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
+        Vec::new()
+    }
+
+    /// The service's readers of partitions. Retention by time waits for them.
+    fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
         Vec::new()
     }
 
@@ -64,6 +70,11 @@ impl Services {
     /// The sections of the hub file that these services store.
     pub fn resources(&self) -> Vec<Arc<dyn Resources>> {
         self.0.iter().flat_map(|service| service.clone().resources()).collect()
+    }
+
+    /// The readers of these services.
+    pub fn readers(&self) -> Vec<Arc<dyn Readers>> {
+        self.0.iter().flat_map(|service| service.clone().readers()).collect()
     }
 
     /// A function that returns the health issues of all services. It doesn't keep the services alive.

@@ -6,6 +6,7 @@ mod consumer_groups;
 mod documents;
 mod example;
 mod follower;
+mod holds;
 mod lag;
 mod leader;
 mod outbound;

@@ -238,6 +238,7 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_quic_retries_total", Unit::Count, "QUIC Retry packets sent to validate a client's address"),
     gauge("fleetline_quic_streams", Unit::Count, "Open QUIC streams, summed over all connections"),
     gauge("fleetline_quic_streams_per_connection_max", Unit::Count, "Limit on open QUIC streams per connection"),
+    counter("fleetline_reader_lost_records_total", Unit::Count, "Records that were deleted or damaged before an endpoint, function, workflow, bridge or alarm rule got them, by reader"),
     counter("fleetline_realtime_bridge_skipped_total", Unit::Count, "Records that SignalR bridges skipped because they were too old"),
     counter("fleetline_realtime_bridged_total", Unit::Count, "Records that bridges sent to SignalR hubs"),
     counter("fleetline_realtime_bytes_out_total", Unit::Bytes, "Bytes queued for SignalR clients"),

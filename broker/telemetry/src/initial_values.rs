@@ -84,6 +84,7 @@ const LABELED: &[(&str, &[Values])] = &[
         "fleetline_provisioning_registrations_total",
         &[("protocol", "amqp https mqtt"), ("outcome", "created moved unchanged updated")],
     ),
+    ("fleetline_reader_lost_records_total", &[]),
     ("fleetline_routing_delivered_bytes_total", &[]),
     ("fleetline_routing_delivered_total", &[]),
     ("fleetline_routing_dropped_total", &[]),

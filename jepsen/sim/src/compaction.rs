@@ -16,7 +16,7 @@ use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, RecordRef};
 use fleetline_iothub::bag::internal::{KAFKA_NULL_VALUE, KAFKA_NULLS};
 use fleetline_native::HubError;
-use fleetline_partition::{CompactionPolicy, Compactor, RetentionPolicy};
+use fleetline_partition::{CompactionPolicy, Compactor, RetentionPolicy, no_hold};
 use fleetline_types::streams::Compaction;
 use fleetline_types::{Offset, PartitionId, ProducerId};
 use tokio::task::spawn_local;
@@ -141,7 +141,8 @@ async fn compact(cluster: Rc<Cluster>, node_index: u64) {
         let Some(replica) = running.partition(PARTITION) else { continue };
         known = known.filter(|compactor| Arc::ptr_eq(compactor.partition(), &replica));
         let compactor = known.get_or_insert_with(|| Compactor::new(replica.clone()));
-        let _done_or_not = timeout(REQUEST_TIMEOUT, compactor.run(policy, || async { true })).await;
+        let _done_or_not =
+            timeout(REQUEST_TIMEOUT, compactor.run(policy, || async { true }, no_hold())).await;
         // A release must also be safe while the last step isn't flushed.
         if rng.below(2) == 0 {
             let _done_or_not = running.driver.flush_state().await;

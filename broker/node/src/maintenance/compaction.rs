@@ -16,6 +16,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use crate::control_group::Control;
+use crate::maintenance::holds::RetentionHolds;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
 use crate::settings_lease::retention_poll::RetentionSettings;
@@ -51,7 +52,12 @@ async fn current_settings(control: &Control, lease: &SettingsLease) -> Option<Re
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(control: Control, lease: Arc<SettingsLease>, hosting: Arc<LocalReplicas>) {
+pub(crate) async fn run(
+    control: Control,
+    lease: Arc<SettingsLease>,
+    hosting: Arc<LocalReplicas>,
+    holds: RetentionHolds,
+) {
     let mut replicas: BTreeMap<PartitionId, Replica> = BTreeMap::new();
     loop {
         let mut known = std::mem::take(&mut replicas);
@@ -83,7 +89,7 @@ pub(crate) async fn run(control: Control, lease: Arc<SettingsLease>, hosting: Ar
         for chunk in due.chunks_mut(CONCURRENCY) {
             let mut runs = Vec::with_capacity(chunk.len());
             for (replica, policy) in chunk {
-                runs.push(compact(&control, &lease, replica, *policy));
+                runs.push(compact(&control, &lease, &holds, replica, *policy));
             }
             has_more |= join_all(runs).await.contains(&true);
         }
@@ -102,6 +108,7 @@ pub(crate) async fn run(control: Control, lease: Arc<SettingsLease>, hosting: Ar
 async fn compact(
     control: &Control,
     lease: &SettingsLease,
+    holds: &RetentionHolds,
     replica: &mut Replica,
     policy: CompactionPolicy,
 ) -> bool {
@@ -112,7 +119,8 @@ async fn compact(
             .await
             .is_some_and(|settings| policy_of(&settings, id) == Some(policy))
     };
-    let result = timeout(RUN_TIMEOUT, replica.compactor.run(policy, is_current)).await;
+    let held_from = holds.held_from(replica.compactor.partition());
+    let result = timeout(RUN_TIMEOUT, replica.compactor.run(policy, is_current, held_from)).await;
     let result = result.unwrap_or_else(|_| Err(HubError::Unavailable(format!("partition {}", id.0))));
     replica.has_failed = result.is_err();
     let has_more = result.unwrap_or_else(|error| {

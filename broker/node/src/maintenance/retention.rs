@@ -12,6 +12,8 @@
 //! loop, so that no other trim waits with it. On a node that has missed the creation of the topic partitions, that time starts only
 //! when the node has caught up with the control group.
 //!
+//! Retention by time waits for the hub's own readers (`holds`).
+//!
 //! A nearly full disk is trimmed even if that copying fails, because the disk may be the cause.
 
 use std::ops::Range;
@@ -31,6 +33,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::control_group::Control;
+use crate::maintenance::holds::{RetentionHolds, is_nearly_full};
 use crate::placement::intervals::ticks;
 use crate::replicas::LocalReplicas;
 use crate::settings_lease::SettingsLease;
@@ -45,7 +48,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 const FULL_DISK_COPY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The policy of a partition, given that of the hub. `None` if its records must not be deleted.
-fn policy_of(
+pub(crate) fn policy_of(
     partition: PartitionId,
     streams: &StreamCatalog,
     hub: RetentionPolicy,
@@ -56,10 +59,6 @@ fn policy_of(
     }
     // A stream that this node doesn't know yet may have a longer retention than the hub.
     CompactionPolicy::new(streams, streams.of_partition(partition)?, hub, level).trimming()
-}
-
-fn is_nearly_full(free_bytes: u64, reserve_bytes: u64) -> bool {
-    free_bytes < reserve_bytes.saturating_mul(2)
 }
 
 /// The settings by which a round deletes.
@@ -82,19 +81,25 @@ impl Source {
 struct Round<'a> {
     control: &'a Control,
     lease: &'a SettingsLease,
+    holds: RetentionHolds,
     source: Source,
     is_disk_nearly_full: bool,
 }
 
 impl<'a> Round<'a> {
-    async fn begin(control: &'a Control, lease: &'a SettingsLease, is_disk_nearly_full: bool) -> Round<'a> {
+    async fn begin(
+        control: &'a Control,
+        lease: &'a SettingsLease,
+        holds: RetentionHolds,
+        is_disk_nearly_full: bool,
+    ) -> Round<'a> {
         let source = if lease.is_up_to_date().await { Source::Applied } else { Source::poll(lease).await };
         if is_disk_nearly_full && matches!(source, Source::Unconfirmed) {
             tracing::warn!(
                 "the disk is nearly full, but retention waits for a majority of the control group"
             );
         }
-        Round { control, lease, source, is_disk_nearly_full }
+        Round { control, lease, holds, source, is_disk_nearly_full }
     }
 
     /// `None` if nothing may be deleted.
@@ -125,9 +130,11 @@ impl<'a> Round<'a> {
     }
 
     /// The trim that is due, if the policy is still the same after a confirmation.
-    async fn confirmed_trim(&mut self, partition: &Partition) -> Result<Option<TrimPoint>, HubError> {
+    async fn confirmed_trim(&mut self, partition: &Arc<Partition>) -> Result<Option<TrimPoint>, HubError> {
         let Some(policy) = self.policy(partition.id()) else { return Ok(None) };
-        let Some(point) = partition.due_trim(policy).await? else { return Ok(None) };
+        let Some(point) = partition.due_trim(policy, self.holds.held_from(partition)).await? else {
+            return Ok(None);
+        };
         self.confirm().await;
         Ok((self.policy(partition.id()) == Some(policy)).then_some(point))
     }
@@ -137,7 +144,7 @@ impl<'a> Round<'a> {
         &mut self,
         cluster: &dyn Cluster,
         topics: &Topics,
-        partition: &Partition,
+        partition: &Arc<Partition>,
     ) -> Result<(), HubError> {
         let Some(point) = self.confirmed_trim(partition).await? else { return Ok(()) };
         if partition.id().is_of_devices() && topics.may_telemetry_wait(partition.id(), point.first_kept).await
@@ -180,7 +187,7 @@ impl<'a> Round<'a> {
     async fn trim_if_still_due(
         &mut self,
         cluster: &dyn Cluster,
-        partition: &Partition,
+        partition: &Arc<Partition>,
         point: TrimPoint,
     ) -> Result<(), HubError> {
         match self.confirmed_trim(partition).await? {
@@ -220,6 +227,7 @@ pub(crate) struct Retention {
     pub(crate) hosting: Arc<LocalReplicas>,
     pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) topics: Arc<Topics>,
+    pub(crate) holds: RetentionHolds,
     pub(crate) reserve_bytes: u64,
 }
 
@@ -231,7 +239,7 @@ impl Retention {
 
     async fn round(&self) -> Round<'_> {
         let is_disk_nearly_full = is_nearly_full(self.driver.log().stats().free_bytes, self.reserve_bytes);
-        Round::begin(&self.control, &self.lease, is_disk_nearly_full).await
+        Round::begin(&self.control, &self.lease, self.holds.clone(), is_disk_nearly_full).await
     }
 
     async fn run_for_topics(&self) {
@@ -344,6 +352,7 @@ mod tests {
     use fleetline_cluster::ControlCommand;
     use fleetline_raft_driver::PeerService;
     use fleetline_raft_transport::memory::{MemNetwork, MemOptions};
+    use fleetline_runtime::holds::Holds;
     use fleetline_types::streams::StreamRetention;
     use fleetline_types::{FEATURE_LEVEL, LEVEL_MIN, NodeId, ProducerId, TimestampMs};
     use tokio::time::sleep;
@@ -436,9 +445,14 @@ mod tests {
         }
     }
 
+    fn no_readers() -> RetentionHolds {
+        RetentionHolds::new(Holds::default(), |_| false)
+    }
+
     /// One round of a node with a nearly full disk, which was up to date when the round began.
-    async fn trims(control: &Control, lease: &SettingsLease, partition: &Partition) -> bool {
-        let mut round = Round { control, lease, source: Source::Applied, is_disk_nearly_full: true };
+    async fn trims(control: &Control, lease: &SettingsLease, partition: &Arc<Partition>) -> bool {
+        let mut round =
+            Round { control, lease, holds: no_readers(), source: Source::Applied, is_disk_nearly_full: true };
         round.confirmed_trim(partition).await.unwrap().is_some()
     }
 
@@ -457,7 +471,7 @@ mod tests {
         network.isolate(NodeId(2));
         leader.propose(&keep(1 << 30)).await.unwrap();
         assert!(!trims(&control, &lease, &partition).await);
-        assert!(Round::begin(&control, &lease, true).await.settings().is_none());
+        assert!(Round::begin(&control, &lease, no_readers(), true).await.settings().is_none());
         // The confirmation succeeds, and brings the longer retention.
         network.heal_all();
         assert!(!trims(&control, &lease, &partition).await);
@@ -480,12 +494,12 @@ mod tests {
 
         leader.propose(&keep(1 << 30)).await.unwrap();
         assert!(!trims(&control, &lease, &partition).await);
-        let mut round = Round::begin(&control, &lease, true).await;
+        let mut round = Round::begin(&control, &lease, no_readers(), true).await;
         assert_eq!(round.policy(PARTITION).map(|policy| policy.bytes), Some(1 << 30));
         assert!(round.confirmed_trim(&partition).await.unwrap().is_none());
 
         leader.propose(&keep(1 << 20)).await.unwrap();
-        let mut round = Round::begin(&control, &lease, true).await;
+        let mut round = Round::begin(&control, &lease, no_readers(), true).await;
         assert!(round.confirmed_trim(&partition).await.unwrap().is_some());
     }
 
@@ -510,7 +524,7 @@ mod tests {
             if renews {
                 timeout(ROUND_INTERVAL, lease.run()).await.unwrap_err();
             } else {
-                assert!(Round::begin(&control, &lease, false).await.settings().is_some());
+                assert!(Round::begin(&control, &lease, no_readers(), false).await.settings().is_some());
             }
             assert_eq!(control.view().settings.feature_level, FEATURE_LEVEL);
         }

@@ -146,6 +146,11 @@ impl NodeConditions {
         self.spaces.observations(state, Some(dead_after))
     }
 
+    /// The space of the nodes that have reported it recently.
+    pub(crate) fn reported_spaces(&self, state: &ControlState) -> Observations {
+        self.spaces.observations(state, None)
+    }
+
     /// The space of all nodes. Those of `running` that have no recent report, such as a node that has just joined, are asked
     /// first. A node that still has no report counts as down.
     pub(crate) async fn space_of(&self, state: &ControlState, running: &BTreeSet<NodeId>) -> Observations {

@@ -112,6 +112,7 @@ impl Node {
             scratch: &scratch,
             data,
             hosting: node.hosting.clone(),
+            control: node.control.clone(),
             cluster: forwarding_hub.clone(),
             connections: connections.clone(),
             given: given.clone(),
@@ -154,12 +155,11 @@ impl Node {
             Some(basics) => basics,
             None => Basics::start(&node, &hub, &given, &metrics).await?,
         };
-        let topics = services.topics();
         tasks::start_serving(
             &node,
             &hub,
             forwarding_hub.clone(),
-            topics,
+            &services,
             ports,
             ops.local_addr(),
             &mut tasks,

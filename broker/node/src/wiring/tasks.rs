@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
-use fleetline_topics_service::Topics;
 use tokio::task::JoinSet;
 
 use crate::addresses::peer_address;
 use crate::health::catch_up::CatchUp;
 use crate::health::readiness;
 use crate::hub::NodeHub;
+use crate::maintenance::holds::{self, RetentionHolds};
 use crate::maintenance::replica_supervisor::{self, Supervisor};
 use crate::maintenance::{compaction, log_cache, log_checkpoints, retained_messages, retention};
 use crate::membership::peer_addresses::{self, SeedSearch};
@@ -26,6 +26,7 @@ use crate::placement::reconcile::Reconciler;
 use crate::placement::step_down;
 use crate::recovery;
 use crate::repair::scrub::Scrubber;
+use crate::services::NodeServices;
 use crate::storage::data_dir::FrontPorts;
 use crate::wiring::client_context::ClientContext;
 use crate::wiring::node_announcement::Registration;
@@ -108,7 +109,7 @@ pub(super) fn start_serving(
     node: &Replication,
     hub: &Arc<NodeHub>,
     cluster: Arc<dyn Cluster>,
-    topics: Arc<Topics>,
+    services: &NodeServices,
     ports: FrontPorts,
     operations: SocketAddr,
     tasks: &mut JoinSet<()>,
@@ -117,18 +118,21 @@ pub(super) fn start_serving(
     let (admin, open_calls) = (&hub.admin, cluster.open_calls());
 
     tasks.spawn(replica_supervisor::expire_consumers(hosting.clone()));
+    let is_short = holds::short_disks(control.clone(), admin.readiness.conditions.clone());
+    let holds = RetentionHolds::new(services.holds(), is_short);
     let retention = retention::Retention {
         driver: driver.clone(),
         control: control.clone(),
         lease: node.lease.clone(),
         hosting: hosting.clone(),
         cluster: cluster.clone(),
-        topics,
+        topics: services.topics(),
+        holds: holds.clone(),
         reserve_bytes: config.disk_reserve.0,
     };
     tasks.spawn(retention.run());
     tasks.spawn(node.record_ages.clone().run());
-    tasks.spawn(compaction::run(control.clone(), node.lease.clone(), hosting.clone()));
+    tasks.spawn(compaction::run(control.clone(), node.lease.clone(), hosting.clone(), holds));
     tasks.spawn(retained_messages::run(control.clone(), cluster.clone(), hosting.clone()));
 
     let conditions = &admin.readiness.conditions;

@@ -104,6 +104,12 @@ pub struct LagWatch {
     state: Mutex<State>,
 }
 
+impl Default for LagWatch {
+    fn default() -> LagWatch {
+        LagWatch::new("", |_| Default::default(), Outages::new("", LagWatch::describe_loss))
+    }
+}
+
 impl LagWatch {
     /// `id` is the ID of the issue for readers that are behind. For a reader's name, `describe` returns a phrase such as
     /// "the function a/f", and the remedy. `losses` has the issue for records that are gone.

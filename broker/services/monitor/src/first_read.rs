@@ -44,6 +44,11 @@ pub(crate) async fn start(
     Ok(Start { offset, may_lack_records })
 }
 
+/// The earliest time at which [`start`] can begin, as far as this node knows.
+pub(crate) fn earliest_time(cluster: &dyn Cluster) -> TimestampMs {
+    TimestampMs(stored_ms(cluster).unwrap_or(0).saturating_sub(LOOKBACK_MS))
+}
+
 /// Stores the setting unless it or a rule exists. Each node runs this once.
 pub(crate) async fn store_start(cluster: &dyn Cluster) {
     let mut retry = RETRY;

@@ -34,8 +34,10 @@ use fleetline_hub::memory_pool::{Purpose, Reservation};
 use fleetline_hub::outbound::is_paused;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom};
 use fleetline_runtime::lag::Lag;
+use fleetline_runtime::losses;
 use fleetline_runtime::page::Page;
 use fleetline_runtime::read_interval::ReadInterval;
+use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use tokio::task::coop::consume_budget;
@@ -60,7 +62,7 @@ const CLOCK_DELAY_MS: u64 = 2_000;
 /// Devices get their grace period after a monitor has stood still or failed for longer, because their messages have waited too.
 const STALL_MS: u64 = 10_000;
 /// How often the head is stored if only its offset changes.
-const SAVE_INTERVAL_MS: u64 = 60_000;
+pub(crate) const SAVE_INTERVAL_MS: u64 = 60_000;
 /// The registry is read again after this time, because disabling a device has no event.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(600);
 /// The first rule for topics starts this much before the clock, because its monitor notices it with a delay.
@@ -140,8 +142,6 @@ pub(crate) struct Monitor {
     behind: Option<(Instant, TimestampMs)>,
     /// The time of the first record that waits for the settings lease.
     first_waiting: Option<TimestampMs>,
-    /// The records that were gone before the rules saw them, until the driver has reported them.
-    pub(crate) missed: u64,
     confirmed: Option<ConfirmedEnd>,
     /// The clock when the monitor has last finished its work.
     worked_ms: u64,
@@ -242,7 +242,6 @@ impl Monitor {
             reload_at: Instant::now() + RELOAD_INTERVAL + Duration::from_secs(u64::from(partition.0 % 64)),
             behind: None,
             first_waiting: None,
-            missed: 0,
             confirmed: None,
             worked_ms: clock_ms,
             pace: handover.pace,
@@ -537,8 +536,6 @@ impl Monitor {
     async fn read(&mut self, from: Offset) -> Result<Page, HubError> {
         let page = Page::read(&*self.hub, self.partition, from, PAGE_BYTES, Duration::ZERO).await?;
         if page.skipped > 0 && !self.evaluator.rules().is_empty() {
-            let (partition, records) = (self.partition, page.skipped);
-            tracing::warn!(%partition, records, "records were deleted or lost before the alarm rules saw them");
             self.evaluator.timeline.suspend();
         }
         Ok(page)
@@ -594,8 +591,9 @@ impl Monitor {
 
     async fn evaluate(&mut self, page: &Page) -> Result<(), AskError> {
         let has_rules = !self.evaluator.rules().is_empty();
-        if has_rules {
-            self.missed += page.skipped;
+        if has_rules && page.skipped > 0 {
+            let reader = ReaderId::new(ReaderKind::AlarmRules, "");
+            losses::record(&*self.cluster, &reader, self.partition, page.asked..page.first).await?;
         }
         if self.partition.is_of_devices() {
             for sent in &self.device_messages(page, has_rules).await? {

@@ -52,6 +52,15 @@ pub(crate) enum Reach {
     Topics,
 }
 
+impl Reach {
+    pub(crate) fn is_read_by(self, rule: &AlarmRule) -> bool {
+        match self {
+            Reach::Devices => rule.topic.is_empty(),
+            Reach::Topics => rule.topic_filter().is_some(),
+        }
+    }
+}
+
 /// The rules in the order of their names.
 #[derive(Default)]
 pub(crate) struct Rules {
@@ -124,11 +133,8 @@ impl Rules {
     ) -> Rules {
         let is_for_topics = reach == Reach::Topics;
         let mut rules = Rules { is_for_topics, ..Rules::default() };
-        let is_read = |rule: &AlarmRule| {
-            if is_for_topics { rule.topic_filter().is_some() } else { rule.topic.is_empty() }
-        };
         let mut options: Vec<MappingOptions> = Vec::new();
-        for (name, rule) in setting.iter().take(RULES_MAX).filter(|(_, rule)| is_read(rule)) {
+        for (name, rule) in setting.iter().take(RULES_MAX).filter(|(_, rule)| reach.is_read_by(rule)) {
             let version = RuleVersion::of(rule, known.get(name), now_ms);
             if let Err(error) = rules.add(name, rule, version, &mut options) {
                 tracing::warn!(rule = %name, %error, "ignoring an alarm rule that can't be parsed");

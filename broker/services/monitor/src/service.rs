@@ -13,25 +13,30 @@ use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::Service;
+use fleetline_runtime::cursor::Start;
+use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::health::{Description, Finding, Outages, issue};
-use fleetline_runtime::lag::{LagWatch, Reader};
 use fleetline_runtime::leader::{leading_term, supervise};
+use fleetline_runtime::readers::{Reader, ReaderKind, Readers};
 use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::settings::WatchSetting;
 use fleetline_settings::definitions::alarm_rules::ALARM_RULES;
-use fleetline_types::PartitionId;
-use futures::future::{join_all, join3};
+use fleetline_types::{Offset, PartitionId};
+use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::calls::{Answer, CALL, Failure, Request};
+use crate::documents::{HEADS, head_key};
 use crate::evaluator::INCIDENTS_MAX;
-use crate::first_read::store_start;
-use crate::monitor::{Handover, Monitor, Status};
+use crate::first_read::{earliest_time, store_start};
+use crate::monitor::{Handover, Monitor, SAVE_INTERVAL_MS, Status};
+use crate::rules::Reach;
 use crate::topics;
 
 /// The requests that can wait for one monitor.
@@ -61,7 +66,6 @@ pub(crate) struct Monitors {
     epoch: Instant,
     tasks: Mutex<BTreeMap<PartitionId, Task>>,
     failures: Outages,
-    lag: LagWatch,
 }
 
 impl Monitors {
@@ -73,13 +77,6 @@ impl Monitors {
                 "resolve the other health issues first; the monitors then continue where they stopped",
             )
         });
-        let describe_backlog = |_: &str| {
-            let todo = "resolve the other health issues, simplify the alarm rules, or raise the retention";
-            ("the alarm rules".to_owned(), todo.to_owned())
-        };
-        let losses = Outages::new("monitor-lost-records", |_, reason| {
-            LagWatch::describe_loss("a monitor of alarm rules", reason)
-        });
         let started_ms = cluster.devices().now_ms();
         let service = Arc::new(Monitors {
             cluster,
@@ -87,7 +84,6 @@ impl Monitors {
             epoch: Instant::now(),
             tasks: Mutex::default(),
             failures,
-            lag: LagWatch::new("monitor-behind", describe_backlog, losses),
         });
         Router::new(ServiceId::MONITOR, Arc::downgrade(&service))
             .on(CALL, |service, _, (partition, request)| async move {
@@ -176,11 +172,7 @@ impl Monitors {
                 let Ok(envelope) = mailbox.try_recv() else { break };
                 serve(&mut monitor, envelope).await?;
             }
-            let outcome = monitor.work().await;
-            if let missed @ 1.. = std::mem::take(&mut monitor.missed) {
-                self.lag.lost(&*self.cluster.hub(), "monitors", partition, missed);
-            }
-            outcome?;
+            monitor.work().await?;
             has_worked();
             handover.failing_since = None;
             *status.lock() = monitor.status();
@@ -197,25 +189,6 @@ impl Monitors {
         }
         *handover = monitor.hand_over().await?;
         Ok(())
-    }
-
-    /// A monitor stores its position only once a minute, so its position in memory counts.
-    fn readers(&self) -> Vec<Reader> {
-        let reader = |(partition, task): (&PartitionId, &Task)| {
-            // This node may have no replica of a topic partition.
-            let position = task
-                .status
-                .lock()
-                .position
-                .filter(|_| partition.is_of_devices() && !task.mailbox.is_closed());
-            position.map(|_| Reader {
-                name: "monitors".to_owned(),
-                partition: *partition,
-                groups: Vec::new(),
-                position,
-            })
-        };
-        self.tasks.lock().iter().filter_map(reader).collect()
     }
 
     /// Visits the status and the number of waiting requests of each running task.
@@ -251,6 +224,42 @@ fn is_quota(error: &AskError) -> bool {
 }
 
 #[async_trait]
+impl Readers for Monitors {
+    fn kind(&self) -> ReaderKind {
+        ReaderKind::AlarmRules
+    }
+
+    async fn of_partition(&self, partition: PartitionId) -> Result<Vec<Reader>, HubError> {
+        if partition.stream_number().is_some() {
+            return Ok(Vec::new());
+        }
+        let devices = self.cluster.devices();
+        let settings = devices.settings();
+        let unreadable = || HubError::Internal("the setting alarm-rules can't be parsed".to_owned());
+        let rules = settings.try_get(&ALARM_RULES).ok_or_else(unreadable)?;
+        let reach = if partition.is_of_devices() { Reach::Devices } else { Reach::Topics };
+        if !rules.values().any(|rule| reach.is_read_by(rule)) {
+            return Ok(Vec::new());
+        }
+        let home = topics::home_of(partition, devices.partitions());
+        let head =
+            HEADS.get_unconfirmed(&*devices, home, &head_key(partition)).await.map_err(hub_error)?.value;
+        // The first rule for topics starts at about the current time.
+        let head = head.filter(|head| reach == Reach::Devices || !head.rules.is_empty());
+        let start =
+            if reach == Reach::Devices { Start::At(earliest_time(&*self.cluster)) } else { Start::Latest };
+        // A monitor stores its position only once a minute. On another node, it counts as caught up while it keeps doing so.
+        let processed = if leading_term(&*devices, home).is_some() {
+            self.tasks.lock().get(&partition).and_then(|task| task.status.lock().position)
+        } else {
+            let recent = head.as_ref().filter(|head| devices.now_ms() < head.saved_ms + 2 * SAVE_INTERVAL_MS);
+            recent.map(|_| Offset(u64::MAX))
+        };
+        Ok(vec![Reader { stored: head.map(|head| Offset(head.next)), processed, ..Reader::new("", start) }])
+    }
+}
+
+#[async_trait]
 impl Service for Monitors {
     async fn run(self: Arc<Self>) {
         let devices = self.cluster.devices();
@@ -267,7 +276,11 @@ impl Service for Monitors {
             self.tasks.lock().insert(partition, Task { mailbox: sender, status: status.clone() });
             self.clone().lead(partition, mailbox, status)
         });
-        join3(store_start(&*self.cluster), monitors, self.lag.run(&*self.cluster, || self.readers())).await;
+        join(store_start(&*self.cluster), monitors).await;
+    }
+
+    fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
+        vec![self]
     }
 
     fn health_issues(&self) -> Vec<Finding> {
@@ -282,7 +295,6 @@ impl Service for Monitors {
             }
         });
         let mut issues = self.failures.issues();
-        issues.extend(self.lag.issues());
         if lag > LAG_MAX {
             let what = "alarms are more than a minute late: the rules are evaluated too slowly";
             issues.push(issue(

@@ -24,6 +24,8 @@ const CONTROLS: [&str; 6] =
 const GROWTH_MAX: usize = 512;
 /// The small documents that are written along with a change of a credential or of a control.
 const BOOKKEEPING: [&str; 4] = ["fleet/catalog/", "mqtt/changed-clients", "apply/lease", "apply/created/"];
+/// The records that the hub's own readers have missed.
+const LOSSES: &str = "losses/";
 /// The positions of the passes of jobs and rollouts.
 const PASSES: &str = "fleet/pass/";
 
@@ -115,6 +117,10 @@ fn only_withdraws(configure: &Configure) -> bool {
 }
 
 fn of_document(put: &PutDocument, query: DeviceQuery<'_>) -> Result<Urgency, StateError> {
+    // A reader can't pass deleted records before their loss is stored.
+    if put.name.starts_with(LOSSES) {
+        return Ok(Urgency::FollowUp);
+    }
     let is_one_of = |prefixes: &[&str]| prefixes.iter().any(|prefix| put.name.starts_with(prefix));
     let is_urgent = if is_one_of(&BOOKKEEPING) {
         true

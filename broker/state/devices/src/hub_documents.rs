@@ -45,5 +45,8 @@ pub(crate) fn takes_no_room(level: u32, name: &str) -> bool {
 
 /// Whether a partition at this feature level creates the document even if it is full.
 pub(crate) fn always_has_room(level: u32, name: &str) -> bool {
-    Feature::DocumentRoom.is_enabled_at(level) && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    // Losses are limited by the numbers of readers and partitions.
+    (Feature::StoredLosses.is_enabled_at(level) && name.starts_with("losses/"))
+        || (Feature::DocumentRoom.is_enabled_at(level)
+            && PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
 }

@@ -9,6 +9,7 @@
 //! 2. A tombstone stays for its retention time after it has replaced the key's value, by the monotonic clock. So a consumer
 //!    that has got the value has that long to reach the tombstone.
 //! 3. The last row is never removed as a tombstone, so that consumers can reach the end of the stream.
+//! 4. No row expires, and no tombstone is removed, while one of the hub's own readers holds it.
 
 mod policy;
 mod survivors;
@@ -77,6 +78,7 @@ impl Compactor {
 
     /// Does one step of each kind that is due, and returns whether more is due. Call it regularly on every replica: each
     /// learns how old records are, for the time when it leads. A step is proposed only if `is_current` confirms the policy.
+    /// `held_from` gives the first record that must not expire.
     ///
     /// # Errors
     /// Those of a read and of a proposal. `Invalid` if the stream has changed while a step was planned.
@@ -84,6 +86,7 @@ impl Compactor {
         &self,
         policy: CompactionPolicy,
         is_current: impl Fn() -> F,
+        held_from: impl Future<Output = Offset>,
     ) -> Result<bool, HubError> {
         let partition = &self.partition;
         self.read_clock();
@@ -116,6 +119,8 @@ impl Compactor {
             };
         }
         let head = partition.head();
+        let held = if head.start < head.compacted.end { held_from.await } else { Offset(u64::MAX) };
+        let expired = expired.min(held);
         // Records that compaction can still remove must not push other records out.
         let can_shrink = policy.has_no_lag() || has_more != Ok(false);
         let counted = if can_shrink { head.compacted.bytes } else { head.stored_bytes() };
@@ -125,8 +130,9 @@ impl Compactor {
         let mut removes_more = self.propose(planned, term, &is_current).await?;
         if let Some(compaction) = policy.compaction {
             let (head, now_ms) = (partition.head(), self.read_clock().ms);
-            let planned =
-                partition.scan_stream(move |query| plan_tombstones(query, &head, compaction, now_ms)).await?;
+            let planned = partition
+                .scan_stream(move |query| plan_tombstones(query, &head, compaction, now_ms, held))
+                .await?;
             removes_more |= self.propose(planned, term, &is_current).await?;
         }
         Ok(has_more? || removes_more)
@@ -244,12 +250,13 @@ impl Compactor {
     }
 }
 
-/// Plans to remove the expired tombstones, or only to store their clock.
+/// Plans to remove the expired tombstones before `held`, or only to store their clock.
 fn plan_tombstones(
     query: StreamQuery<'_>,
     head: &Head,
     compaction: Compaction,
     now_ms: u64,
+    held: Offset,
 ) -> Result<Option<Planned>, HubError> {
     let rows = query.compacted();
     let is_expired = |since_ms: u64| now_ms.saturating_sub(since_ms) >= compaction.tombstone_ms;
@@ -260,12 +267,13 @@ fn plan_tombstones(
         return Ok(None);
     }
     let last = rows.at_or_before(Offset(u64::MAX)).map_err(state_error)?.map(|record| record.offset);
-    if last == Some(oldest.offset) {
+    if last == Some(oldest.offset) || oldest.offset >= held {
         return Ok(None);
     }
     let tombstones = rows.tombstones(STEP_RECORDS_MAX).map_err(state_error)?.into_iter();
-    let expired =
-        tombstones.take_while(|(place, since_ms)| is_expired(*since_ms) && Some(place.offset) != last);
+    let expired = tombstones.take_while(|(place, since_ms)| {
+        is_expired(*since_ms) && place.offset < held && Some(place.offset) != last
+    });
     let removed: Vec<_> = expired.map(|(place, _)| place).collect();
     let has_more = removed.len() == STEP_RECORDS_MAX;
     Ok(Some(Planned { step: head.step(), changes: RowChanges { removed, added: Vec::new() }, has_more }))

@@ -57,7 +57,7 @@ pub use read::read_compacted;
 pub use recent_batches::Recent;
 pub use record_age::SavedAges;
 pub use replica_digest::{Marks, RowsDigest};
-pub use retention::start_after_deletion;
+pub use retention::{no_hold, start_after_deletion};
 pub use retention_policy::RetentionPolicy;
 pub use salvage::{Replayed, Salvage};
 pub use time::HubTime;

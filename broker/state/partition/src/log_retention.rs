@@ -32,6 +32,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct LogRetention {
     pub(crate) ages: Ages,
     expired_before: LogIndex,
+    /// The part of those entries that exceeds the size limit.
+    oversized_before: LogIndex,
     /// Where the records in the log began after the last deletion, and the first entry that this deletion kept.
     deleted_before: (Offset, LogIndex),
     /// The entry of a compaction that isn't flushed yet, and the first entry that is needed once it is.
@@ -52,13 +54,20 @@ impl LogRetention {
         let by_age = LogIndex(self.ages.old_before(policy.time, now));
         let by_size = log.start_of_newest(group.id(), policy.bytes);
         let always_kept = log.start_of_newest(group.id(), ALWAYS_KEPT_BYTES);
-        self.expired_before = by_age.max(by_size).min(always_kept).min(LogIndex(applied_end));
+        let limit = always_kept.min(LogIndex(applied_end));
+        self.oversized_before = by_size.min(limit);
+        self.expired_before = by_age.max(by_size).min(limit);
         self.expired_before
     }
 
     /// The result of the last look.
     pub(crate) fn expired_before(&self) -> LogIndex {
         self.expired_before
+    }
+
+    /// The first entry that the size limit has kept in the last look.
+    pub(crate) fn oversized_before(&self) -> LogIndex {
+        self.oversized_before
     }
 
     /// The first entry that no deletion of records has freed. `head.first_entry` also moves when an empty stream gets a record,

@@ -7,14 +7,17 @@
 //! Entries without records count too (`log_retention`). A log is freed only from its start, so records are deleted
 //! when the entries around them expire.
 //!
-//! Invariant: a trim by time deletes only records that have existed for that long by the monotonic clock
-//! (`record_age`). A wrong wall clock can neither delete a stream nor keep it forever.
+//! Invariants:
+//! 1. A trim by time deletes only records that have existed for that long by the monotonic clock (`record_age`). A wrong wall
+//!    clock can neither delete a stream nor keep it forever.
+//! 2. Only the size limit deletes a record that the hub's own readers hold. The caller finds that hold.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fleetline_native::HubError;
-use fleetline_streams::{Head, StreamCommand, TrimPoint};
-use fleetline_types::{Gaps, Offset, mutant};
+use fleetline_streams::{Head, StreamCommand, StreamQuery, TrimPoint};
+use fleetline_types::{Gaps, LogIndex, Offset, TimestampMs, mutant};
 use parking_lot::Mutex;
 
 use crate::log_retention::LogRetention;
@@ -39,41 +42,108 @@ pub fn start_after_deletion(head: &Head, gaps: &Gaps, before: Option<Offset>) ->
     }
 }
 
+/// The first held record of a partition in which no reader holds any.
+pub fn no_hold() -> impl Future<Output = Offset> {
+    std::future::ready(Offset(u64::MAX))
+}
+
 impl Partition {
-    /// On the leader: trims the stream when the policy wants it. To be called on every replica, now and then: each
-    /// learns how old records are, for the time when it leads.
+    /// On the leader: trims a stream that no reader holds, when the policy wants it. To be called on every replica, now and then:
+    /// each learns how old records are, for the time when it leads.
     ///
     /// # Errors
     /// Those of a proposal.
     pub async fn trim(&self, policy: RetentionPolicy) -> Result<(), HubError> {
-        match self.due_trim(policy).await? {
+        match self.due_trim(policy, no_hold()).await? {
             Some(point) => self.trim_to(point).await,
             None => Ok(()),
         }
     }
 
     /// The first step of [`Partition::trim`]: finds the records that the policy wants deleted. Followers find none.
+    /// `held_from` gives the first record that must not expire. It is awaited only if something has expired.
     ///
     /// # Errors
     /// When the state can't be read.
-    pub async fn due_trim(&self, policy: RetentionPolicy) -> Result<Option<TrimPoint>, HubError> {
+    pub async fn due_trim(
+        &self,
+        policy: RetentionPolicy,
+        held_from: impl Future<Output = Offset>,
+    ) -> Result<Option<TrimPoint>, HubError> {
         let old = self.older_than(&self.ages, policy.time).await?;
         let log = self.parts.log.as_ref();
         let now = self.parts.clock.monotonic();
-        let expired_before = self.log_retention.lock().look(&self.parts.group, log, policy, now);
+        let mut expired_before = self.log_retention.lock().look(&self.parts.group, log, policy, now);
         if !self.parts.group.is_leader() {
             return Ok(None);
         }
         let head = self.head();
         // Readers of a quiet stream rely on its newest batch.
         let before_newest = Offset(head.next.0.saturating_sub(1));
-        let old = if policy.time > PURGE_TIME_MAX { old.min(before_newest) } else { old };
+        let mut old = if policy.time > PURGE_TIME_MAX { old.min(before_newest) } else { old };
+        if head.start < head.next && (old > head.start || expired_before > head.first_entry) {
+            let held = self.gaps().skip(held_from.await.max(head.start));
+            old = old.min(held);
+            if held < head.next {
+                let oversized_before = self.log_retention.lock().oversized_before();
+                expired_before = expired_before.min(self.entry_of(held)?.max(oversized_before));
+            }
+        }
         if old <= head.start && head.bytes <= policy.bytes && expired_before <= head.first_entry {
             return Ok(None);
         }
         let scan =
             self.scan_stream(move |query| query.trim_point_with_log(old, policy.bytes, expired_before));
         scan.await.map_err(state_error)
+    }
+
+    /// The log entry of a record, or the first of all entries if the log doesn't have the record.
+    fn entry_of(&self, record: Offset) -> Result<LogIndex, HubError> {
+        let places = self.query().locate(record).map_err(state_error)?;
+        Ok(places.first().map_or(LogIndex(0), |place| place.entry))
+    }
+
+    /// Whether a record was older than `time` when retention last looked.
+    pub fn is_older_than(&self, record: Offset, time: Duration) -> bool {
+        record < self.ages.lock().older_than(time, self.parts.clock.monotonic())
+    }
+
+    /// Whether a readable record and all that follows it take up more than `bytes`, including the log entries without records.
+    ///
+    /// # Errors
+    /// When the state can't be read.
+    pub fn exceeds_from(&self, record: Offset, bytes: u64) -> Result<bool, HubError> {
+        let head = self.head();
+        if record < head.log_start() {
+            return Ok(head.stored_bytes() > bytes);
+        }
+        let log_bytes =
+            self.parts.log.bytes_in(self.parts.group.id(), self.entry_of(record)?..LogIndex(u64::MAX));
+        Ok(log_bytes > bytes)
+    }
+
+    /// When the last record before `end` was enqueued, if this replica has it.
+    ///
+    /// # Errors
+    /// When the state can't be read.
+    pub fn enqueued_before(&self, end: Offset) -> Result<Option<TimestampMs>, HubError> {
+        self.query().enqueued_before(end).map_err(state_error)
+    }
+
+    /// The checkpoint of each consumer group, as this replica has it. No quorum confirms them, so an idle partition stays asleep.
+    ///
+    /// # Errors
+    /// When the state can't be read.
+    pub async fn local_checkpoints(&self) -> Result<BTreeMap<String, Offset>, HubError> {
+        let read = |query: StreamQuery<'_>| -> Result<BTreeMap<String, Offset>, HubError> {
+            let mut checkpoints = BTreeMap::new();
+            for group in query.checkpoint_names().map_err(state_error)? {
+                let next = query.checkpoint(&group).map_err(state_error)?.next;
+                checkpoints.extend(next.map(|next| (group, next)));
+            }
+            Ok(checkpoints)
+        };
+        self.scan_stream(read).await
     }
 
     /// The second step of [`Partition::trim`]: deletes the records, unless another trim has moved the start meanwhile.

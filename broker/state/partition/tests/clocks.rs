@@ -324,3 +324,32 @@ async fn one_read_returns_all_batches_that_fit() {
     }
     assert_eq!(world.partition().read(Offset(0), 1000, Duration::ZERO).await.unwrap().next, Offset(5));
 }
+
+/// A reader holds record 2 of 5, and entries without records follow them.
+#[tokio::test(start_paused = true)]
+async fn only_the_size_limit_deletes_a_held_record() {
+    let world = World::new().await;
+    for _ in 0..5 {
+        world.append().await;
+    }
+    world.write_documents(30).await;
+    let trim = async |bytes, held| {
+        let policy = RetentionPolicy { time: DAY, bytes };
+        if let Some(point) = world.partition().due_trim(policy, async { Offset(held) }).await.unwrap() {
+            world.partition().trim_to(point).await.unwrap();
+        }
+        world.running.as_ref().unwrap().0.flush_state().await.unwrap();
+        world.partition().release().await.unwrap();
+        world.partition().head().start.0
+    };
+    assert_eq!(trim(u64::MAX, 0).await, 0);
+    assert!(!world.partition().is_older_than(Offset(2), DAY));
+    world.clock.advance(2 * DAY);
+    assert_eq!([trim(u64::MAX, 0).await, trim(u64::MAX, 2).await, trim(u64::MAX, 1).await], [0, 2, 2]);
+    let page = world.partition().read(Offset(2), 1 << 20, Duration::ZERO).await.unwrap();
+    assert_eq!(page.next, Offset(5));
+    assert!(world.partition().is_older_than(Offset(2), DAY));
+    let exceeds = |bytes| world.partition().exceeds_from(Offset(2), bytes).unwrap();
+    assert!(exceeds(200_000) && !exceeds(1_000_000));
+    assert_eq!([trim(1_000_000, 3).await, trim(100_000, 3).await], [3, 5]);
+}

@@ -304,7 +304,9 @@ impl LedgerClients {
     async fn trim(&self) -> Result<(), String> {
         let (node_index, leader) = self.leader()?;
         let policy = RetentionPolicy { time: upkeep::FOR_EVER, bytes: self.cluster.options.retention_bytes };
-        let Some(point) = leader.due_trim(policy).await.map_err(text)? else { return Ok(()) };
+        let Some(point) = leader.due_trim(policy, fleetline_partition::no_hold()).await.map_err(text)? else {
+            return Ok(());
+        };
         let mut due = self.read_until(node_index, point.first_kept).await?;
         due.retain(|(offset, _)| *offset < point.first_kept.0);
         for (_, number) in due {

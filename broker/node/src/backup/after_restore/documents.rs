@@ -18,6 +18,7 @@ pub fn document_kinds() -> Vec<DocumentKind> {
         fleetline_realtime::DOCUMENTS,
         fleetline_runtime::audit::DOCUMENTS,
         fleetline_runtime::consumer_groups::DOCUMENTS,
+        fleetline_runtime::losses::DOCUMENTS,
         fleetline_runtime::ownership::DOCUMENTS,
         fleetline_topics_service::DOCUMENTS,
         fleetline_workflows::DOCUMENTS,

@@ -94,7 +94,8 @@ async fn records_that_retention_has_deleted_are_an_outage() {
     world.hub.trim(0, world.hub.records_in(PartitionId(0)).len() as u64 - 1);
     world.lead(1);
     only_the_dead_device_alarms(&world).await;
-    assert_eq!(world.issues(1), ["monitor-lost-records"]);
+    let losses = fleetline_runtime::losses::unacknowledged(world.node(1)).await.unwrap();
+    assert_eq!(losses, [("alarm-rules".to_owned(), 1)].into());
 }
 
 /// The entry that raises the alarm times out, and arrives after the monitor has raised the alarm again.

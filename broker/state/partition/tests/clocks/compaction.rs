@@ -5,7 +5,7 @@ use fleetline_batch::BatchReader;
 use fleetline_iothub::bag::internal::{KAFKA_KEY, KAFKA_NULL_VALUE, KAFKA_NULLS};
 use fleetline_native::HubError;
 use fleetline_native::model::ReadFrom;
-use fleetline_partition::{CompactionPolicy, Compactor};
+use fleetline_partition::{CompactionPolicy, Compactor, no_hold};
 use fleetline_state::KeyKind;
 use fleetline_streams::after_restore::{MovingRecords, move_stream};
 use fleetline_streams::{STEP_RECORDS_MAX, StreamQuery};
@@ -54,7 +54,7 @@ async fn put(world: &World, records: &[impl AsRef<str>]) -> Appended {
 }
 
 async fn settle(compactor: &Compactor, policy: CompactionPolicy) {
-    while compactor.run(policy, || async { true }).await.unwrap() {}
+    while compactor.run(policy, || async { true }, no_hold()).await.unwrap() {}
 }
 
 /// Each record as its offset, its `device` and its body. The reader gets to the end of the stream.
@@ -84,7 +84,7 @@ async fn records(world: &World) -> Vec<String> {
 async fn the_latest_record_of_each_key_keeps_its_offset_and_time() {
     let (mut world, compactor) = start().await;
     put(&world, &["a=1", "=x", "b=1", "long1=1", "a=2"]).await;
-    assert!(!compactor.run(COMPACT, || async { false }).await.unwrap());
+    assert!(!compactor.run(COMPACT, || async { false }, no_hold()).await.unwrap());
     assert_eq!(records(&world).await.len(), 5, "the policy was not confirmed");
     let stale =
         StreamQuery::new(world.store.as_ref(), P).trim_point_with_log(Offset(5), 0, LogIndex(u64::MAX));
@@ -109,7 +109,7 @@ async fn a_step_can_end_inside_a_batch() {
     let all: Vec<_> = (0..STEP_RECORDS_MAX + 2).map(|key| format!("{key}=v")).collect();
     put(&world, &all).await;
     let before = records(&world).await;
-    assert!(compactor.run(COMPACT, || async { true }).await.unwrap());
+    assert!(compactor.run(COMPACT, || async { true }, no_hold()).await.unwrap());
     assert_eq!(world.partition().head().log_start(), Offset(STEP_RECORDS_MAX as u64));
     assert_eq!(records(&world).await, before);
     settle(&compactor, COMPACT).await;
@@ -270,4 +270,19 @@ fn a_batch_with_a_record_that_cannot_be_decoded_is_refused() {
     assert!(fleetline_batch::BatchHeader::verify(&bytes).is_ok());
     let admitted = COMPACT.admit("s", &fleetline_streams::Head::default(), &Bytes::from(bytes));
     assert!(matches!(admitted, Err(HubError::Invalid(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_rows_and_tombstones_do_not_expire() {
+    for (keeps_all, released) in [(true, 2), (false, 0)] {
+        let (world, compactor) = start().await;
+        let policy = CompactionPolicy { keeps_all, ..COMPACT };
+        put(&world, &["a=1", "b", "c=1"]).await;
+        settle(&compactor, policy).await;
+        world.clock.advance(2 * DAY);
+        while compactor.run(policy, || async { true }, async { Offset(0) }).await.unwrap() {}
+        assert_eq!(records(&world).await.len(), 3);
+        settle(&compactor, policy).await;
+        assert_eq!(records(&world).await.len(), released);
+    }
 }
