@@ -189,8 +189,8 @@ pub enum ClusterCommand {
         /// How long records are kept.
         #[arg(value_parser = parse_duration, value_name = "TIME", requires = "bytes")]
         time: Option<Duration>,
-        /// The size to keep per partition, for example 50GiB.
-        #[arg(value_parser = parse_size, value_name = "SIZE")]
+        /// The size to keep per partition, for example 50GiB. With `auto`, the size follows the disks, as in a new hub.
+        #[arg(value_parser = retention_size, value_name = "SIZE")]
         bytes: Option<u64>,
         /// Don't ask before a limit is lowered.
         #[arg(long)]
@@ -287,6 +287,19 @@ pub enum ClusterCommand {
 pub enum UpgradeStep {
     /// Raise the feature level to the highest that all nodes know.
     Finish,
+}
+
+/// The retention size that lets the hub choose.
+const SIZE_OF_DISKS: u64 = 0;
+
+fn retention_size(text: &str) -> Result<u64, String> {
+    if text.eq_ignore_ascii_case("auto") {
+        return Ok(SIZE_OF_DISKS);
+    }
+    match parse_size(text).map_err(|error| error.to_string())? {
+        SIZE_OF_DISKS => Err("keep at least 1MiB, or use auto".to_owned()),
+        bytes => Ok(bytes),
+    }
 }
 
 fn print_retention(time_ms: u64, bytes: u64, format: Format) {
@@ -388,7 +401,9 @@ async fn execute(
         ClusterCommand::Retention { time: Some(time), bytes: Some(bytes), yes } => {
             let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
             let current = admin.metadata().await?.retention;
-            crate::retention::confirm_for_hub(current, (time_ms, bytes), yes)?;
+            // The size that follows the disks is not known beforehand.
+            let compared = if bytes == SIZE_OF_DISKS { current.map_or(0, |(_, bytes)| bytes) } else { bytes };
+            crate::retention::confirm_for_hub(current, (time_ms, compared), yes)?;
             admin.change(ClusterChange::Retention { time_ms, bytes }).await?;
             print_retention(time_ms, bytes, format);
         }
@@ -486,6 +501,9 @@ fn show_move_rate(rate: u64) -> String {
 
 /// Formats the retention limits as the arguments of `retention`.
 fn kept(time_ms: u64, bytes: u64) -> String {
+    if bytes == SIZE_OF_DISKS {
+        return format!("{} and a size that follows the disks", show_duration(time_ms));
+    }
     format!("{} and {} a partition", show_duration(time_ms), show_bytes(bytes))
 }
 

@@ -15,6 +15,7 @@ mod methods_and_messages;
 mod monitor;
 mod simulate;
 mod twin;
+mod waiting_commands;
 
 use clap::{Args, Subcommand};
 
@@ -85,7 +86,7 @@ enum DeviceCommand {
       Prints the new connection string. The current primary key becomes the secondary key, so the device
       stays connected. An IoT Edge gateway has to reconnect for its modules and child devices.")]
     Update(UpdateArgs),
-    /// Deletes devices with their modules, twins and pending messages.
+    /// Deletes devices with their modules and twins, and purges their waiting messages.
     #[command(after_help = "Example: fleetline device delete thermostat-7 thermostat-8")]
     Delete {
         /// The devices.
@@ -118,6 +119,14 @@ The command succeeds whenever the device responds, whatever status the device re
 
 Properties are sent as HTTP headers.")]
     Send(SendArgs),
+    /// Lists the cloud-to-device messages that wait for a device.
+    #[command(after_help = "Example: fleetline device commands thermostat-7")]
+    Commands(waiting_commands::QueueArgs),
+    /// Withdraws a waiting cloud-to-device message.
+    #[command(after_help = "Example: fleetline device withdraw thermostat-7 close-valve-42
+
+The message ends with the outcome purged. A connected device may already have received it.")]
+    Withdraw(waiting_commands::WithdrawArgs),
     /// Prints telemetry as it arrives.
     #[command(after_help = "Examples:
   fleetline device monitor
@@ -208,6 +217,12 @@ pub(crate) async fn run(context: &ContextArgs, args: DeviceArgs, format: Format)
         }
         DeviceCommand::Send(args) => {
             say!("{}", methods_and_messages::send(&mut rest()?, &args, format).await?)
+        }
+        DeviceCommand::Commands(args) => {
+            say!("{}", waiting_commands::list(&mut rest()?, &args, format).await?)
+        }
+        DeviceCommand::Withdraw(args) => {
+            say!("{}", waiting_commands::withdraw(&mut rest()?, &args, format).await?)
         }
         DeviceCommand::Monitor(args) => monitor::run(context, &args).await?,
         DeviceCommand::Modules { id, command } => {

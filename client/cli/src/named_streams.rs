@@ -111,7 +111,8 @@ struct Retention {
     /// How long records are kept, such as 12h or 30d. A new stream has the hub's retention by default.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     retention: Option<Duration>,
-    /// The size limit of each partition, such as 500MiB or 20GiB. A new stream has the hub's limit by default.
+    /// The size limit of each partition, such as 500MiB or 20GiB. Without it, a stream has the hub's limit. If the
+    /// stream has its own time, it then refuses records at that limit instead of deleting them early.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     retention_bytes: Option<u64>,
 }
@@ -214,6 +215,10 @@ fn describe_retention(stream: &Value) -> String {
     let size = time::show_bytes(stream["effectiveRetentionBytes"].as_u64().unwrap_or_default());
     let is_compacted = stream["compact"] == true;
     match stream["effectiveRetentionMs"].as_u64().filter(|_| stream["keepAll"] != true) {
+        Some(ms) if stream["refusesWhenFull"] == true => {
+            let compacted = if is_compacted { "compacted, " } else { "" };
+            format!("{compacted}{}, full at {size} per partition", time::show_duration(ms))
+        }
         Some(ms) if is_compacted => format!("compacted, {} or {size} per partition", time::show_duration(ms)),
         Some(ms) => format!("{} or {size} per partition", time::show_duration(ms)),
         None if is_compacted => format!("compacted, full at {size} per partition"),

@@ -58,6 +58,7 @@ hub settings set cloud-to-device defaultTtlSeconds=172800
 hub settings set alarm-rules silent.silentFor=10m
 hub settings set event-hubs partitionKeyHash=deviceId
 hub settings set kafka autoCreateTopics=true
+hub settings set retention retentionMs=30d retentionBytes=2GiB
 hub settings set group-expiry idleSeconds=2592000
 hub settings set topic-streams machines=site/+/state
 hub settings set mqtt maxSubscriptions=500

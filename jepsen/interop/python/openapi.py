@@ -94,6 +94,9 @@ def messages(api: Api, path: str, own: str, *ids: str) -> None:
     for settle in (f"POST {queue}/{{lock}}/abandon", f"DELETE {queue}/{{lock}}"):
         lock = api.call(f"GET {queue}", 200, *ids, token=own).headers["etag"].strip('"')
         api.call(settle, 204, *ids, lock, token=own)
+    api.call(f"POST {queue}", 201, *ids, body=b"withdrawn")
+    (waiting,) = api.call(f"GET /hub{path}/commands", 200, *ids).body
+    api.call(f"DELETE /hub{path}/commands/{{sequenceNumber}}", 204, *ids, waiting["sequenceNumber"])
     api.call(f"DELETE {path}/commands", 200, *ids)
 
 

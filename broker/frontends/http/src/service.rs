@@ -15,6 +15,7 @@ mod query;
 mod settings;
 mod statistics;
 mod twins;
+mod waiting_commands;
 
 use fleetline_access::Action;
 use fleetline_access::audit::Kind;

@@ -112,7 +112,7 @@ impl StreamsApi {
 
     fn describe<'a>(&self, streams: impl IntoIterator<Item = &'a NamedStream>) -> Vec<Value> {
         let (hub_ms, hub_bytes) = self.cluster.hub().metadata().retention.unzip();
-        let catalog = self.cluster.hub().streams();
+        let (catalog, level) = (self.cluster.hub().streams(), self.cluster.devices().feature_level());
         let describe = |stream: &NamedStream| {
             let StreamRetention { time_ms, bytes, keep_all } = stream.retention;
             json!({
@@ -125,6 +125,7 @@ impl StreamsApi {
                 "compact": catalog.compaction_of(stream.number).is_some(),
                 "effectiveRetentionMs": time_ms.or(hub_ms).filter(|_| !keep_all),
                 "effectiveRetentionBytes": bytes.or(hub_bytes),
+                "refusesWhenFull": stream.retention.refuses_when_full(level),
             })
         };
         streams.into_iter().map(describe).collect()

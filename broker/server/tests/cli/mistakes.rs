@@ -67,7 +67,7 @@ fn a_lower_retention_warns_a_script_and_asks_a_person() {
     run(&https("stream create orders --partitions 1 --retention 1d"));
     std::fs::write(directory.path().join("hub.yaml"), "streams:\n  orders: { retentionMs: 5m }\n").unwrap();
     for (line, change) in [
-        ("cluster retention 6m 50GiB".to_owned(), "the hub from 1 day to 6 minutes"),
+        ("cluster retention 6m 50GiB".to_owned(), "the hub from 90 days to 6 minutes"),
         (https("stream update orders --retention 6m"), "the stream orders from 1 day to 6 minutes"),
     ] {
         let (succeeds, text) = at_terminal(directory.path(), &line, "n\n");

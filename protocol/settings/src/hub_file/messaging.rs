@@ -33,7 +33,7 @@ const STREAM: Schema = object![
     ),
     Property::new(
         "retentionBytes",
-        "The bytes that each partition keeps. The default is the hub's limit.",
+        "The bytes that each partition keeps. The default is the hub's limit, at which a stream with its own time refuses records.",
         Schema::NUMBER.unit(Unit::Bytes)
     ),
     Property::new(

@@ -11,6 +11,7 @@ use fleetline_types::NodeId;
 use serde_json::json;
 
 use super::settings;
+use super::waiting_commands::{list_route, withdraw_route};
 use crate::call::{Call, Endpoint};
 use crate::reply::{self, Answer};
 
@@ -47,6 +48,19 @@ pub(crate) const ROUTES: &[Endpoint] = &[
     Endpoint(
         Route::new("GET /hub/loudest", Action::ReadStatus, "List the devices that send the most"),
         |call| Box::pin(loudest(call)),
+    ),
+    list_route("GET /hub/devices/{device}/commands", "List the messages that wait for a device"),
+    list_route(
+        "GET /hub/devices/{device}/modules/{module}/commands",
+        "List the messages that wait for a module",
+    ),
+    withdraw_route(
+        "DELETE /hub/devices/{device}/commands/{sequenceNumber}",
+        "Withdraw a message to a device",
+    ),
+    withdraw_route(
+        "DELETE /hub/devices/{device}/modules/{module}/commands/{sequenceNumber}",
+        "Withdraw a message to a module",
     ),
 ];
 

@@ -376,6 +376,29 @@ async fn commands_that_can_not_be_sent() {
 }
 
 #[tokio::test]
+async fn waiting_commands_are_listed_and_withdrawn_one_by_one() {
+    const WAITING: &str = "/hub/devices/d/commands";
+    let world = World::new();
+    world.add_device("d").await;
+    assert_eq!(world.owner("GET", "/hub/devices/none/commands", &[], "").await.status, 404);
+    for body in ["open", "close"] {
+        send(&world, &["iothub-ack: full", "iothub-messageid: same", "iothub-app-a: b"], body).await;
+    }
+    assert_eq!(world.device("d", "GET", COMMANDS, &[], b"").await.status, 200);
+    let listed = world.owner("GET", WAITING, &[], "").await.json();
+    let shown = [0, 1].map(|at| json!([listed[at]["body"], listed[at]["locked"], listed[at]["properties"]]));
+    assert_eq!(shown, [json!(["open", true, {"a": "b"}]), json!(["close", false, {"a": "b"}])]);
+
+    let second = format!("{WAITING}/{}", listed[1]["sequenceNumber"].as_str().unwrap());
+    for (path, status) in [(format!("{WAITING}/same"), 400), (second.clone(), 204), (second, 404)] {
+        assert_eq!(world.owner("DELETE", &path, &[], "").await.status, status, "{path}");
+    }
+    assert_eq!(world.owner("GET", WAITING, &[], "").await.json(), json!([listed[0]]));
+    let feedback = world.owner("GET", "/messages/serviceBound/feedback", &[], "").await.json();
+    assert_eq!(feedback[0]["statusCode"], "Purged");
+}
+
+#[tokio::test]
 async fn feedback() {
     const FEEDBACK: &str = "/messages/serviceBound/feedback";
     let world = World::new();

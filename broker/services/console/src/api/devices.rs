@@ -133,6 +133,8 @@ pub(crate) async fn get(console: &Console, call: &RestRequest) -> Result<Value, 
             "telemetry": principal.may(Action::ReadEvents, Resource::Device(device)),
             "manage": principal.may(Action::WriteDevices, Resource::Device(device)),
             "call": principal.may(Action::InvokeMethods, Resource::Device(device)),
+            "send": principal.may(Action::SendToDevices, Resource::Device(device)),
+            "withdraw": principal.may(Action::PurgeQueues, Resource::Device(device)),
         },
     }))
 }

@@ -139,7 +139,10 @@ async fn a_device_without_its_keys() {
     assert_eq!(device["twin"]["desired"]["interval"], 5);
     assert_eq!(device["twin"]["tags"], json!({ "region": "alps" }));
     assert_eq!(device["modules"][0]["module"], "camera");
-    assert_eq!(device["may"], json!({ "change": true, "telemetry": true, "manage": false, "call": true }));
+    assert_eq!(
+        device["may"],
+        json!({ "change": true, "telemetry": true, "manage": false, "call": true, "send": true, "withdraw": true })
+    );
     let module = world.get("devices/plane?module=camera").await;
     assert_eq!(module["identity"]["module"], "camera");
     assert_eq!(world.ask("service", Method::GET, "devices/plane?module=none", "").await.0, 404);

@@ -1,12 +1,15 @@
-// How a device's cloud-to-device messages have ended.
+// A device's cloud-to-device messages: those that wait, and how the others have ended.
 
+import { confirmDialog } from "../dialog.js";
 import { h, panel } from "../dom.js";
 import { date, duration } from "../format.js";
 import { deviceSource, readHistory } from "../history.js";
-import { badge, dataTable, loadInto, note } from "../widgets.js";
+import * as hub from "../hub.js";
+import { badge, button, dataTable, loadInto, note } from "../widgets.js";
 
 const REFRESH_MS = 10_000;
 const OUTCOMES_MAX = 20;
+const BODY_CHARS_MAX = 60;
 
 /** @type {Record<string, ["" | "good" | "warn" | "bad", string]>} The badge of each type of event. */
 const OUTCOMES = {
@@ -51,4 +54,36 @@ export function commandOutcomes(id) {
     loader = loadInto(body, request, render, REFRESH_MS);
   };
   return { element: panel("Commands", null, body), show, leave };
+}
+
+/** @param {{body: string, bodyEncoding: string}} message */
+function bodyStart({ body, bodyEncoding }) {
+  if (bodyEncoding === "base64") return "(binary)";
+  return body.length > BODY_CHARS_MAX ? `${body.slice(0, BODY_CHARS_MAX)}…` : body;
+}
+
+/**
+ * @param {string} id
+ * @param {boolean} mayWithdraw
+ * @returns {{element: HTMLElement, leave: () => void}}
+ */
+export function waitingCommands(id, mayWithdraw) {
+  const body = h("div");
+  const path = `hub/devices/${encodeURIComponent(id)}/commands`;
+  const withdraw = (/** @type {any} */ { messageId, sequenceNumber }) => confirmDialog(
+    `Withdraw the message ${messageId || sequenceNumber}?`,
+    "It ends as purged. If the device is connected, it may already have received the message.",
+    "Withdraw",
+    () => hub.call("DELETE", `${path}/${sequenceNumber}`).then(loader.refresh),
+  );
+  const table = (/** @type {any[]} */ messages) => (messages.length === 0 ? note("No cloud-to-device message waits.") : dataTable("Waiting cloud-to-device messages", messages, [
+    ["Message ID", ({ messageId }) => messageId],
+    ["Body", bodyStart],
+    ["Sent", ({ enqueuedTimeUtc }) => date(Date.parse(enqueuedTimeUtc)), "only-wide"],
+    ["Expires", ({ expiryTimeUtc }) => date(Date.parse(expiryTimeUtc))],
+    ["Action", (message) => mayWithdraw && button("Withdraw", () => withdraw(message), "quiet")],
+  ]));
+  /** @type {ReturnType<typeof loadInto>} */
+  const loader = loadInto(body, () => hub.call("GET", path), table, REFRESH_MS);
+  return { element: panel("Waiting commands", null, body), leave: loader.leave };
 }

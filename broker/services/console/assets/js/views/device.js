@@ -13,7 +13,7 @@ import { against, mergePatch, plain, tree } from "../tree.js";
 import { button } from "../widgets.js";
 import { runList } from "../workflows/run-list.js";
 import { deviceAlarms } from "./alarms.js";
-import { commandOutcomes } from "./device-commands.js";
+import { commandOutcomes, waitingCommands } from "./device-commands.js";
 import { connectionTimeline, healthPanel } from "./device-health.js";
 import { stateBadge } from "./devices.js";
 import { historyPanels } from "./history.js";
@@ -147,27 +147,28 @@ export function device(element, [id]) {
   const stop = api.poll(REFRESH_MS, async (signal) => {
     try {
       const answer = await look(signal);
-      if (!isLeft) parts ??= startParts(answer.may.telemetry);
+      if (!isLeft) parts ??= startParts(answer.may);
     } catch (error) {
       if (error.name === "AbortError") throw error;
       if (!parts) fill(page, head, problem(error));
       throw error;
     }
   });
-  function startParts(mayReadMessages) {
+  function startParts(may) {
     // An error may have replaced the grid.
     if (!grid.isConnected) fill(page, head, grid);
     const health = healthPanel(id);
-    if (!mayReadMessages) {
-      fill(left, health.element, runs?.element, panel("History", null, empty("overview", "No permission", "You have no permission to read telemetry.")));
-      return [health];
+    const waiting = may.send ? [waitingCommands(id, may.withdraw)] : [];
+    if (!may.telemetry) {
+      fill(left, health.element, waiting[0]?.element, runs?.element, panel("History", null, empty("overview", "No permission", "You have no permission to read telemetry.")));
+      return [health, ...waiting];
     }
     const alarms = deviceAlarms(id), timeline = connectionTimeline(id), commands = commandOutcomes(id);
     const onRange = (range) => [timeline, commands].forEach((part) => part.show(range));
     const compare = button("Compare", () => router.go(`#/compare?${new URLSearchParams([["device", id], ...router.query()])}`), "quiet");
     const history = historyPanels(deviceSource(id), { onRange, onRecords: placeFrom, tools: compare });
-    fill(left, health.element, alarms.element, history.charts, timeline.element, commands.element, runs?.element, history.messages);
-    return [health, alarms, timeline, commands, history];
+    fill(left, health.element, alarms.element, history.charts, timeline.element, waiting[0]?.element, commands.element, runs?.element, history.messages);
+    return [health, alarms, timeline, ...waiting, commands, history];
   }
   /** Puts the device on the map out of its records, when no live feed does. */
   function placeFrom(list) {

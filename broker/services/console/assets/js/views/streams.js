@@ -21,6 +21,7 @@ const path = (name) => `hub/streams/${encodeURIComponent(name)}`;
 function retention(stream) {
   const size = `${count(stream.effectiveRetentionBytes / MIB)} MiB per partition`;
   if (stream.keepAll) return `${stream.compact ? 'compacted' : 'all records'}, full at ${size}`;
+  if (stream.refusesWhenFull) return `${value(stream.effectiveRetentionMs / HOUR_MS)} h, full at ${size}`;
   return stream.effectiveRetentionMs ? `${value(stream.effectiveRetentionMs / HOUR_MS)} h or ${size}` : size;
 }
 
@@ -33,7 +34,7 @@ function retentionFields(stream) {
   const [hours, mebibytes] = [input(stream.retentionMs / HOUR_MS), input(stream.retentionBytes / MIB)];
   const scaled = (/** @type {HTMLInputElement} */ field, /** @type {number} */ unit) => (field.value === "" ? null : Math.round(Number(field.value) * unit));
   return {
-    content: [labeled("Retention in hours", hours, "If it is empty, the hub's retention applies."), labeled("MiB per partition", mebibytes, "If it is empty, the hub's limit applies.")],
+    content: [labeled("Retention in hours", hours, "If it is empty, the hub's retention applies."), labeled("MiB per partition", mebibytes, "If it is empty, the hub's limit applies. A stream with its own time refuses records at that limit.")],
     read: () => ({ retentionMs: scaled(hours, HOUR_MS), retentionBytes: scaled(mebibytes, MIB) }),
   };
 }
