@@ -5,7 +5,7 @@
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 20] = [
+const NOTICES: [&str; 21] = [
     // Advice about the configuration.
     "access-converted",
     "called-by-other-cluster",
@@ -18,6 +18,7 @@ const NOTICES: [&str; 20] = [
     "no-room-for-rebuild",
     "no-spare-copy",
     "releases-differ",
+    "retention-shortened",
     "short-key",
     "uploads-one-copy",
     "workflow-access-not-enforced",

@@ -287,6 +287,8 @@ impl Health {
         crate::health::leadership::add_state_stall(&mut found, this, nodes.disk.state_stall());
         let observed = nodes.observations(&state, self.dead_after);
         found.extend(crate::health::rebuild_space::findings(&state, &observed));
+        let (space, wall) = (observed.spaces.get(&this), fleetline_env::Clock::wall(self.clock.as_ref()));
+        found.extend(crate::health::retention::findings(&self.hosting, &self.control, space, this, wall));
         fleetline_health::correct_rebuild_promises(&mut found);
         past.watch.look(found, now)
     }
