@@ -123,18 +123,18 @@ groups:
           summary: "a function doesn't keep up"
           description: "`fleetline functions status APP` shows whether it is disabled, failing or slow. Enable or repair it, or add nodes with workers."
       - alert: FleetlineReaderWillLoseRecords
-        expr: max by (job, id) (fleetline_finding{id=~"function-behind|workflow-behind|monitor-behind"}) == 1
+        expr: max by (job) (fleetline_finding{id="reader-behind"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "the backlog of a function, a workflow or the alarm rules takes up more than half of the retention"
-          description: "`fleetline cluster health` names the reader and the partition. Repair the reader, or raise the retention."
+          summary: "one of the hub's readers holds records beyond the retention time, or in more than half of the retention size"
+          description: "`fleetline cluster health` names the endpoint, function, workflow, bridge or alarm rules. Repair that reader, or raise the retention size."
       - alert: FleetlineReaderLostRecords
-        expr: max by (job, id) (fleetline_finding{id=~"function-lost-records|workflow-lost-records|monitor-lost-records"}) == 1
+        expr: max by (job) (fleetline_finding{id="reader-lost-records"}) == 1
         labels: {severity: critical}
         annotations:
-          summary: "records were deleted before a function, a workflow or the alarm rules read them"
-          description: "`fleetline cluster health` names the reader and the partition. Repair the reader, or raise the retention."
+          summary: "records were deleted or damaged before one of the hub's readers got them"
+          description: "`fleetline loss list` names the reader. Repair it or raise the retention size, then run `fleetline loss ack READER`."
       - alert: FleetlineFunctionGivesUp
         expr: increase(fleetline_function_poison_total[10m]) > 0
         labels: {severity: warning}
@@ -148,19 +148,6 @@ groups:
         annotations:
           summary: "messages for the endpoint {{ $labels.endpoint }} have been waiting for {{ $value | humanizeDuration }}"
           description: "The endpoint is failing, blocked, paused or too slow. `fleetline endpoint show {{ $labels.endpoint }}` says which."
-      - alert: FleetlineEndpointWillLoseMessages
-        expr: max by (job) (fleetline_finding{id="endpoint-behind"}) == 1
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: "the backlog of an endpoint takes up more than half of the retention"
-          description: "`fleetline cluster health` names the endpoint. Repair its destination, or raise the retention."
-      - alert: FleetlineEndpointLostMessages
-        expr: max by (job) (fleetline_finding{id="endpoint-lost-messages"}) == 1
-        labels: {severity: critical}
-        annotations:
-          summary: "retention has deleted records before an endpoint read them"
-          description: "`fleetline cluster health` names the endpoint. Repair its destination, and raise the retention."
       - alert: FleetlineDeadLetters
         expr: sum by (job, endpoint) (fleetline_routing_dead_letters) > 0
         for: 5m

@@ -17,7 +17,7 @@ use fleetline_cli::output::Format;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["dev", "serve", "demo", "console", "connection-string", "ca-certificate"]),
     ("Devices", &["device", "alarm", "enroll", "query", "index", "job", "config", "update", "rollout"]),
-    ("Messages", &["stream", "mqtt", "route", "endpoint", "dead-letter"]),
+    ("Messages", &["stream", "mqtt", "route", "endpoint", "dead-letter", "loss"]),
     ("Apps", &["functions", "workflows", "signalr"]),
     ("Configuration and access", &["apply", "export", "hub", "client", "audit"]),
     ("Operations", &["cluster", "ready", "verify", "backup", "restore", "recover", "store"]),

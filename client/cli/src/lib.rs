@@ -51,6 +51,7 @@ mod indexes;
 mod jobs;
 mod json_input;
 mod kafka_groups;
+mod losses;
 mod mqtt;
 mod named_contexts;
 mod named_streams;
@@ -107,6 +108,7 @@ use enroll::EnrollArgs;
 use hub_settings::HubNounArgs;
 use indexes::IndexArgs;
 use jobs::JobArgs;
+use losses::LossArgs;
 use mqtt::MqttArgs;
 use output::Format;
 use query::QueryArgs;
@@ -146,6 +148,8 @@ pub enum HubCommand {
     Config(ConfigArgs),
     /// Lists, acknowledges and clears the alarms of devices, and tests alarm rules.
     Alarm(AlarmArgs),
+    /// Lists and acknowledges the records that endpoints, functions, workflows, bridges and alarm rules have missed.
+    Loss(LossArgs),
 }
 
 /// Runs a command on the hub and its devices.
@@ -172,5 +176,6 @@ pub async fn hub(context: &ContextArgs, command: HubCommand, format: Format) -> 
         HubCommand::Index(args) => indexes::run(context, args).await,
         HubCommand::Config(args) => configurations::run(context, args).await,
         HubCommand::Alarm(args) => alarms::run(context, args).await,
+        HubCommand::Loss(args) => losses::run(context, args).await,
     }
 }

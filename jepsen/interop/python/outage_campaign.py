@@ -274,7 +274,7 @@ class Campaign:
 
 
 def stored_losses() -> dict[str, int]:
-    return {loss["reader"]: loss["records"] for loss in get("/losses")["losses"]}
+    return {loss["reader"]: loss["records"] for loss in get("/hub/losses")["losses"]}
 
 
 def run_campaign(padding: int, round_messages: int) -> None:
@@ -300,7 +300,7 @@ def small_disks() -> None:
         skip(f"needs the permission to mount small file systems: {problem}")
     run_campaign(padding=100_000, round_messages=250)
     equal({ROUTE, FUNCTION, WORKFLOW, BRIDGE} - stored_losses().keys(), set(), "the readers without a loss")
-    expect("POST", "/losses/acknowledge", body={"reader": "*"})
+    expect("POST", "/hub/losses/ack", body={"reader": "*"})
     equal(stored_losses(), {}, "the losses after their acknowledgement")
 
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use fleetline_access::Action;
 use fleetline_http_front::{ConsumerGroupsApi, HttpMount, HubFileApi, NodeQueries, StreamsApi, routes};
 use fleetline_hub::manual::{check_routes, check_table};
+use fleetline_runtime::losses::LossReport;
 use fleetline_settings::actions::ACTIONS;
 
 use crate::integration::world::World;
@@ -15,6 +16,7 @@ async fn the_manual_has_all_routes() {
     let node_queries = NodeQueries::new(world.hub.node(1));
     let streams = StreamsApi::new(world.hub.node(1));
     let groups = ConsumerGroupsApi::new(world.hub.node(1));
+    let losses = LossReport::new(world.hub.node(1), Default::default());
     let hub_file = HubFileApi::new(world.hub.node(1), Vec::new(), Default::default());
     check_routes(
         "hub",
@@ -23,6 +25,7 @@ async fn the_manual_has_all_routes() {
             .chain(node_queries.routes())
             .chain(streams.routes())
             .chain(groups.routes())
+            .chain(losses.routes())
             .chain(hub_file.routes()),
     );
 }
