@@ -1,10 +1,13 @@
 //! Rules on MQTT topics.
 
 use fleetline_devices::EventRow;
+use fleetline_runtime::readers::Readers;
 use fleetline_topics::partitioning::{PARTITIONS_SETTING, partition_of};
+use fleetline_types::{Offset, PartitionId};
 use serde_json::{Value, json};
 
 use super::world::{World, pass};
+use crate::service::Monitors;
 
 fn world() -> World {
     let world = World::new(2, 1);
@@ -100,4 +103,26 @@ async fn a_restored_hub_continues_in_the_log_of_the_topics() {
         world.history(),
         ["raised", "resolved", "raised", "resolved"].map(|what| format!("mqtt/lamp r {what}"))
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_hold_only_the_partitions_that_they_read() {
+    let mut world = world();
+    let topics = partition_of("a", 2);
+    // This service has never run.
+    let stored = async |world: &World, partition| {
+        let readers = Monitors::new(world.hub.node(2)).of_partition(partition).await.unwrap();
+        readers.into_iter().map(|reader| reader.stored).collect::<Vec<_>>()
+    };
+    world.kill(2);
+    world.hub.start(2);
+    assert_eq!(stored(&world, topics).await, []);
+    world.set_rules(json!({ "hot": { "topic": "a", "when": "$body.t > 80" } })).await;
+    publish(&world, "a", &json!({ "t": 1 }));
+    pass(90).await;
+    assert_eq!(stored(&world, topics).await, [Some(Offset(1))]);
+    assert_eq!(stored(&world, PartitionId(0)).await, []);
+    world.set_rules(json!({ "hot": { "when": "$body.t > 80" } })).await;
+    assert_eq!(stored(&world, topics).await, []);
+    assert_eq!(stored(&world, PartitionId(0)).await.len(), 1);
 }
