@@ -154,7 +154,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the endpoint {{ $labels.endpoint }} has {{ $value }} dead letters"
-          description: "`fleetline dead-letter list {{ $labels.endpoint }}` says why. Resend or delete them within 14 days."
+          description: "`fleetline dead-letter list {{ $labels.endpoint }}` says why. Resend or delete them."
       - alert: FleetlineStreamFull
         expr: max by (job) (fleetline_finding{id="stream-full"}) == 1
         for: 1m

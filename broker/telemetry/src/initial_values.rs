@@ -92,7 +92,6 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_routing_failures_total", &[]),
     ("fleetline_routing_late_total", &[]),
     ("fleetline_routing_loops_total", &[]),
-    ("fleetline_routing_lost_total", &[]),
     ("fleetline_routing_matched_total", &[]),
     ("fleetline_routing_outdated_total", &[]),
     ("fleetline_routing_parked_total", &[]),

@@ -428,6 +428,7 @@ def routing(api: Api) -> None:
         api.call(f"GET {prefix}/routingEndpointsHealth", 200, *names)
     for action in ("resend", "delete"):
         api.call(f"POST {endpoint}/dead-letters/{action}", 200, "out", body={"all": True})
+        api.call(f"GET /hub{endpoint}/resend", 200, "out")
     api.call(f"POST {endpoint}/skip", 200, "out")
     api.call(f"POST /hub{endpoint}/pause", 204, "out")
     api.call(f"POST {endpoint}/resume", 204, "out")

@@ -167,7 +167,7 @@ impl ActiveEndpoint {
     ) -> Arc<ActiveEndpoint> {
         let planner = Planner { context: context.clone(), opener, progress: progress.clone() };
         Arc::new(ActiveEndpoint {
-            outbox: Outbox::new(context.cluster.devices(), progress.clone(), &node_memory),
+            outbox: Outbox::new(context.cluster.clone(), progress.clone(), &node_memory),
             cluster: context.cluster,
             name: context.name,
             generation: context.generation,

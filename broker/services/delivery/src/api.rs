@@ -97,14 +97,20 @@ impl RestApi for Delivery {
         ),
         Endpoint(
             Route::new(
+                "GET /hub/routing/endpoints/{name}/resend",
+                Action::ReadRoutes,
+                "Get the progress of the latest resend",
+            ),
+            |delivery, request| Box::pin(dead_letters::resend_progress(delivery, request)),
+        ),
+        Endpoint(
+            Route::new(
                 "POST /routing/endpoints/{name}/dead-letters/resend",
                 Action::WriteRoutes,
                 "Resend dead letters",
             )
             .audited(Kind::Hub, "resend dead letters"),
-            |delivery, request| {
-                Box::pin(dead_letters::change(delivery, request, dead_letters::Change::Resend))
-            },
+            |delivery, request| Box::pin(dead_letters::resend(delivery, request)),
         ),
         Endpoint(
             Route::new(
@@ -113,9 +119,7 @@ impl RestApi for Delivery {
                 "Delete dead letters",
             )
             .audited(Kind::Hub, "delete dead letters"),
-            |delivery, request| {
-                Box::pin(dead_letters::change(delivery, request, dead_letters::Change::Delete))
-            },
+            |delivery, request| Box::pin(dead_letters::delete(delivery, request)),
         ),
         Endpoint(
             Route::new("POST /routing/test", Action::TestRoutes, "Test routes on stored messages"),

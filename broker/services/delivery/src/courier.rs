@@ -12,6 +12,7 @@
 //! Not here: reading the log, and storing the position.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ use crate::failure::Failure;
 use crate::failure_budget::{self, RETRY};
 use crate::outbox::Outbox;
 use crate::owner::{Outputs, Owner};
-use crate::parked::{Parking, Sorted, WhenFull, sender_of};
+use crate::parked::{Parking, Sorted, sender_of};
 use crate::progress::PartitionProgress;
 use crate::route_matching::SELECTION_OUTPUTS_MAX;
 use crate::scheduler::Scheduler;
@@ -44,9 +45,8 @@ use crate::scheduler::lookahead::{Lookahead, SUSPECT_FAILURES};
 
 /// The fewest outputs that a step selects, if the page has them.
 const SELECTION_OUTPUTS_MIN: usize = 256;
-/// While a quota is full: how often the courier tries again, and the pause before each search for a witness.
+/// How often the courier tries again while it waits for room in the budget.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(10);
-const BLOCKED_SEARCH_DELAY: Duration = Duration::from_millis(100);
 /// The most outputs in a batch of [`Courier::deliver_apart`]. All outputs of a failed batch become documents.
 const APART_OUTPUTS_MAX: usize = 200;
 /// If this many outputs of a record are left when a step ends, the scheduler sends them. Each step would evaluate it again.
@@ -91,7 +91,7 @@ impl Streak {
 /// Why a lane of a step has ended early.
 enum End {
     Failed(Stop),
-    /// The output was refused, and its sender's quota is full.
+    /// The output was refused, and the budget of dead letters is full.
     Full,
     /// The output was refused, and its sender is held. The next step takes that sender's outputs out.
     Held,
@@ -108,7 +108,7 @@ pub enum Wait {
     Time(Duration),
     /// Memory for this many bytes. After a failure, also the partition's turn to try the destination.
     Pass(usize),
-    /// Room in a quota.
+    /// Room in the budget of dead letters.
     Room,
 }
 
@@ -143,8 +143,7 @@ impl ParkedMessages {
         self.0.senders_with_deletions().await
     }
 
-    /// Stores dead letters for an owner that delivers by itself. It never waits for room: a message beyond the quota is dropped
-    /// and counted.
+    /// Stores dead letters, even beyond the budget.
     ///
     /// # Errors
     /// When the partition doesn't store them. Repeating the call is harmless.
@@ -157,7 +156,7 @@ impl ParkedMessages {
     /// # Errors
     /// When the partition doesn't store them. Repeating the call is harmless.
     pub async fn try_add_dead_letters(&self, outputs: &[Output], reason: &str) -> Result<bool, HubError> {
-        if outputs.iter().any(|output| self.0.room_for_dead(&sender_of(output)) != crate::parked::Room::Free) {
+        if !self.0.has_room_for(outputs) {
             return Ok(false);
         }
         self.0.park_all(outputs, reason).await.map(|()| true)
@@ -206,20 +205,21 @@ pub struct Courier {
 impl Courier {
     /// The status lists the partition until this is dropped. `term` must rise whenever another node takes the owner's work over.
     pub fn new(outbox: Arc<Outbox>, owner: Arc<dyn Owner>, partition: PartitionId, term: Term) -> Courier {
-        Courier::with_gate(outbox, owner, partition, term, CallGate::default())
+        Courier::of_endpoint(outbox, owner, partition, term, 0, CallGate::default())
     }
 
-    /// Like [`Courier::new`], but no batch is started while `calls` is paused.
-    pub(crate) fn with_gate(
+    /// Like [`Courier::new`], for one generation of an endpoint. No batch is started while `calls` is paused.
+    pub(crate) fn of_endpoint(
         outbox: Arc<Outbox>,
         owner: Arc<dyn Owner>,
         partition: PartitionId,
         term: Term,
+        generation: u64,
         calls: CallGate,
     ) -> Courier {
         let progress = outbox.progress.add_partition(partition, term);
         Courier {
-            parking: Parking::new(outbox.devices.clone(), progress.clone(), calls),
+            parking: Parking::new(outbox.cluster.clone(), progress.clone(), generation, calls),
             wakeups: outbox.wakeups.subscribe(),
             outbox,
             owner,
@@ -270,9 +270,12 @@ impl Courier {
         *finished = finished.split_off(&Position::at(next.0));
     }
 
-    /// Counts records that were deleted or lost before the owner read them.
-    pub fn lost(&self, records: u64) {
-        self.progress.lost(records);
+    /// Stores the loss of records that were deleted before the owner read them.
+    ///
+    /// # Errors
+    /// When the loss can't be stored. The owner must not pass the records then.
+    pub async fn record_loss(&self, missed: Range<Offset>) -> Result<(), HubError> {
+        self.parking.record_loss(missed).await
     }
 
     /// Reports a failure of the owner's own loop. The next delivery ends it.
@@ -416,6 +419,7 @@ impl Courier {
                 let position = Position::before(output);
                 if !finished.contains(&position) && slow_calls.take_success(output) {
                     finished.insert(position);
+                    self.parking.delivered(std::slice::from_ref(output));
                     self.has_delivered = true;
                 }
                 !finished.contains(&position)
@@ -471,8 +475,7 @@ impl Courier {
             }
         };
 
-        let mut without_room =
-            blocked.first().filter(|_| lanes.is_empty()).map(|output| sender_of(output).into_owned());
+        let mut without_room = blocked.first().filter(|_| lanes.is_empty()).cloned();
         if lanes.iter().any(|lane| lane.finished > 0) || (lanes.is_empty() && blocked.is_empty()) {
             self.recovered();
         }
@@ -496,7 +499,7 @@ impl Courier {
                     self.note_stuck(lane.rest(), &stop);
                     first_stop = first_stop.or(Some(stop));
                 }
-                Some(End::Full) => without_room = Some(sender_of(&lane.rest()[0]).into_owned()),
+                Some(End::Full) => without_room = Some(lane.rest()[0].clone()),
                 Some(End::Held) => self.recovered(),
                 Some(End::Hub(error)) => return Err(error),
                 None if is_clean && isolates && outlet.limits.lanes > 1 => self.hold_long_record(lane),
@@ -505,7 +508,7 @@ impl Courier {
         }
         Ok(match (first_stop, without_room) {
             (Some(stop), _) => self.failed(outlet, &stop, isolates).await,
-            (None, Some(sender)) => self.blocked(outlet, sender).await,
+            (None, Some(output)) => self.without_room(outlet, &output, isolates).await,
             (None, None) if is_complete && work.lag == 0 && !outlet.limits.linger.is_zero() => {
                 Wait::Time(outlet.limits.linger)
             }
@@ -562,7 +565,7 @@ impl Courier {
     async fn skip(&mut self, output: &Output) -> Result<(), HubError> {
         let outage = self.progress.report.lock().outage.clone().unwrap_or_default();
         let reason = format!("skipped by an operator after this error: {}", outage.reason);
-        self.parking.park(output, &reason, WhenFull::Store).await?;
+        self.parking.park_all(std::slice::from_ref(output), &reason).await?;
         self.finished.lock().insert(Position::before(output));
         self.has_delivered = true;
         self.recovered();
@@ -594,13 +597,10 @@ impl Courier {
     }
 
     /// Starts a search for a witness, unless a search is running.
-    fn start_search(&mut self, failing: BTreeSet<String>, delay: Duration) {
+    fn start_search(&mut self, failing: BTreeSet<String>) {
         if self.search.is_empty() {
             let (lookahead, wakeups) = (self.lookahead(), self.outbox.wakeups.subscribe());
-            self.search.spawn(async move {
-                sleep(delay).await;
-                failure_probe::search(&lookahead, failing, wakeups).await
-            });
+            self.search.spawn(async move { failure_probe::search(&lookahead, failing, wakeups).await });
         }
     }
 
@@ -634,34 +634,35 @@ impl Courier {
     }
 
     /// Tries later messages, even of the same sender. Returns whether one of them, or a witness, has succeeded.
-    async fn overtake(&mut self, outlet: &Outlet, refused: Option<&str>) -> bool {
+    async fn overtake(&mut self, outlet: &Outlet) -> bool {
         let lookahead = self.lookahead();
         let delivered = tokio::select! {
             biased;
-            delivered = lookahead.overtake(outlet, &mut self.streak.next_try, refused) => delivered,
+            delivered = lookahead.overtake(outlet, &mut self.streak.next_try) => delivered,
             Some(Ok(witness)) = self.search.join_next() => {
                 self.found(witness);
                 return true;
             }
         };
-        if let Some(position) = delivered.filter(|_| refused.is_none()) {
+        if let Some(position) = delivered {
             self.overtaken_until = self.overtaken_until.max(position);
             self.recovered();
         }
         delivered.is_some()
     }
 
-    /// A sender's quota is full. Any message that succeeds allows dropping its dead letters.
-    async fn blocked(&mut self, outlet: &Outlet, sender: String) -> Wait {
-        let next_try =
-            if self.streak.failed_ms.is_some() { Position::default() } else { self.streak.next_try };
-        self.streak = Streak { next_try, ..Streak::NONE };
-        self.progress.recovered();
-        if self.overtake(outlet, Some(&sender)).await {
-            return Wait::Time(BLOCKED_SEARCH_DELAY);
+    /// The first unfinished output has no room. Its sender waits in the log, or else the whole partition does.
+    async fn without_room(&mut self, outlet: &Outlet, output: &Output, isolates: bool) -> Wait {
+        self.recovered();
+        let (sender, position) = (sender_of(output), Position::before(output));
+        if isolates && !self.parking.holds(&sender, position) {
+            let _permit = outlet.admit().await;
+            if outlet.destination.release(self.partition, self.term, position).await.is_ok() {
+                self.parking.hold(&sender, position, None);
+                return Wait::Nothing;
+            }
         }
         self.progress.report.lock().is_blocked = true;
-        self.start_search(BTreeSet::from([sender]), BLOCKED_SEARCH_DELAY);
         Wait::Room
     }
 
@@ -682,7 +683,7 @@ impl Courier {
                 return Wait::Nothing;
             }
             let failing = self.streak.stuck.values().map(|(sender, _)| sender.clone()).collect();
-            self.start_search(failing, Duration::ZERO);
+            self.start_search(failing);
         }
         if stop.running > 0 {
             return Wait::Nothing;
@@ -694,7 +695,7 @@ impl Courier {
         }
         if !outlet.limits.is_ordered
             && streak.suspect_failures >= SUSPECT_FAILURES
-            && self.overtake(outlet, None).await
+            && self.overtake(outlet).await
         {
             return Wait::Nothing;
         }
@@ -710,7 +711,7 @@ async fn send_lane(dispatch: &Dispatch<'_>, lane: &mut Lane, term: Term, isolate
         let stop = dispatch.send(lane).await.err()?;
         let Failure::Refused { reason, .. } = &stop.failure else { break End::Failed(stop) };
         let output = &lane.rest()[0];
-        let is_parked = match parking.park(output, reason, WhenFull::Stop).await {
+        let is_parked = match parking.park(output, reason).await {
             Ok(is_parked) => is_parked,
             Err(error) => break End::Hub(error),
         };

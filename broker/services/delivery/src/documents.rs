@@ -14,7 +14,8 @@ pub const DOCUMENTS: &[DocumentKind] = &[
     copied::POSITIONS.after_restore(AfterRestore::Rewrite(copied::move_position)),
     parked::PARKED.after_restore(AfterRestore::Rewrite(parked::after_restore)),
     parked::backlog::BACKLOGS.after_restore(AfterRestore::Rewrite(parked::backlog::after_restore)),
-    // A recovery may have lost its latest change. `cleanup` must delete this after the two kinds above.
+    parked::resend::RESENDS.after_restore(AfterRestore::Keep),
+    // A recovery may have lost its latest change. `cleanup` must delete this after the kinds above.
     parked::takeover::CREATED_VERSIONS.after_restore(AfterRestore::Delete),
     // Terms start again.
     parked::CLAIMS.after_restore(AfterRestore::Delete),
@@ -59,6 +60,7 @@ mod tests {
         assert_pinned(parked::PARKED);
         assert_pinned(parked::backlog::BACKLOGS);
         assert_pinned(parked::takeover::CREATED_VERSIONS);
+        assert_pinned(parked::resend::RESENDS);
         assert_pinned(parked::CLAIMS);
         assert_pinned(handover::HANDOVERS);
         assert_pinned(VALIDATIONS);

@@ -56,7 +56,14 @@ pub(crate) async fn run(
 ) {
     let owner = RouteOwner { endpoint: endpoint.clone(), partition, reader: reader.clone(), term };
     let gate = endpoint.cluster.open_calls().of_leader(partition, term);
-    let courier = Courier::with_gate(endpoint.outbox.clone(), Arc::new(owner), partition, term, gate.clone());
+    let courier = Courier::of_endpoint(
+        endpoint.outbox.clone(),
+        Arc::new(owner),
+        partition,
+        term,
+        endpoint.generation,
+        gate.clone(),
+    );
     let resending = courier.resending();
     let follower = Follower {
         hub: endpoint.cluster.hub(),
@@ -319,9 +326,8 @@ impl Follower {
         self.reader.windows.observe(&page);
         self.progress.set_window(pipeline.rules.window_ms());
         if page.skipped > 0 {
-            self.progress.lost(page.skipped);
+            self.courier.record_loss(cursor.next..page.first).await?;
             self.move_cursor(cursor, page.first);
-            // The next leader would count these records again.
             self.save(cursor).await?;
         }
         let (outputs, open_for) = self.select(pipeline, page).await?;
@@ -350,6 +356,9 @@ impl Follower {
             ..Selector::of(&self.reader, &pipeline.rules)
         };
         let selection = selector.select(&page, page.first).await?;
+        if selection.lost > 0 {
+            self.courier.record_loss(page.first..selection.next).await?;
+        }
         self.progress.count(&selection);
         self.counted = self.counted.max(selection.counted_until());
         let page_bytes: usize = page.batches.iter().map(|stored| stored.batch.len()).sum();

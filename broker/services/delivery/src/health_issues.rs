@@ -6,7 +6,7 @@ use std::time::Duration;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::health::{Finding, issue};
-use fleetline_runtime::lag::{Lag, Retention, name_partitions};
+use fleetline_runtime::lag::{Lag, name_partitions};
 use fleetline_runtime::leader::leading_term;
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{Offset, PartitionId};
@@ -15,17 +15,16 @@ use metrics::gauge;
 
 use crate::progress::{PartitionProgress, Report};
 
-/// How long the loss of messages is reported.
-const LOSS_REPORTED_MS: u64 = 60 * 60 * 1000;
+/// How long messages that couldn't be evaluated are reported.
+const UNCERTAIN_REPORTED_MS: u64 = 60 * 60 * 1000;
 /// How long measuring may take. Partitions that haven't answered by then keep their previous values.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Updates the backlogs in the reports of these partitions.
 pub(crate) async fn measure(cluster: &dyn Cluster, partitions: &[Arc<PartitionProgress>]) {
-    let retention = Retention::of(cluster);
     let mut measurements = Vec::with_capacity(partitions.len());
     for progress in partitions {
-        measurements.push(measure_one(cluster, progress, &retention));
+        measurements.push(measure_one(cluster, progress));
     }
     let outcomes = tokio::time::timeout(MEASURE_TIMEOUT, join_all(measurements)).await.unwrap_or_default();
     if let Some(error) = outcomes.into_iter().find_map(Result::err) {
@@ -33,20 +32,13 @@ pub(crate) async fn measure(cluster: &dyn Cluster, partitions: &[Arc<PartitionPr
     }
 }
 
-async fn measure_one(
-    cluster: &dyn Cluster,
-    progress: &PartitionProgress,
-    retention: &Retention,
-) -> Result<(), HubError> {
+async fn measure_one(cluster: &dyn Cluster, progress: &PartitionProgress) -> Result<(), HubError> {
     let next = progress.report.lock().next;
     let Some(next) = next else { return Ok(()) };
     let lag = Lag::after(&*cluster.hub(), progress.partition, Offset(next)).await?;
-    let is_behind = retention.threatens(progress.partition, &lag).await?;
     let mut report = progress.report.lock();
     report.backlog = lag.waiting;
-    report.deleted = lag.deleted;
     report.oldest_ms = lag.oldest.map(|enqueued| progress.due_ms(enqueued.0));
-    report.is_behind = is_behind;
     Ok(())
 }
 
@@ -55,7 +47,12 @@ pub(crate) async fn full_streams(cluster: &dyn Cluster) -> Vec<String> {
     let (hub, devices) = (cluster.hub(), cluster.devices());
     let default_bytes = hub.metadata().retention.map_or(u64::MAX, |(_, bytes)| bytes);
     let mut limits = Vec::new();
-    for stream in devices.settings().streams().iter().filter(|stream| stream.retention.keep_all) {
+    for stream in devices
+        .settings()
+        .streams()
+        .iter()
+        .filter(|stream| stream.retention.refuses_when_full(devices.feature_level()))
+    {
         let limit = stream.retention.bytes.unwrap_or(default_bytes);
         let led = stream.partition_ids().filter(|partition| leading_term(&*devices, *partition).is_some());
         limits.extend(led.map(|partition| (stream.name.clone(), partition, limit)));
@@ -80,12 +77,23 @@ pub(crate) fn set_gauges(endpoint: &str, report: &Report, now_ms: u64) {
     gauge!("fleetline_routing_dead_letters", "endpoint" => endpoint.to_owned()).set(dead_letters as f64);
 }
 
+/// Reports the budget of dead letters that is nearest to full.
+pub(crate) fn set_budget_gauges<'a>(reports: impl Iterator<Item = &'a Report>) {
+    let partitions = reports.flat_map(|report| report.partitions.values());
+    let budgets = partitions.map(|partition| (partition.dead_letter_bytes, partition.dead_letter_budget));
+    let fullest = budgets.max_by_key(|(bytes, budget)| (bytes * 1000).checked_div(*budget));
+    let (bytes, budget) = fullest.unwrap_or_default();
+    gauge!("fleetline_routing_dead_letter_bytes").set(bytes as f64);
+    gauge!("fleetline_routing_dead_letter_bytes_max").set(budget as f64);
+}
+
 /// The issues of one endpoint, other than its outages.
 pub(crate) fn of_endpoint(name: &str, report: &Report, streams: &StreamCatalog, now_ms: u64) -> Vec<Finding> {
     let mut issues = Vec::new();
     if report.is_blocked() {
-        let what =
-            format!("the endpoint {name} has stopped in a partition, because a sender's quota is full");
+        let what = format!(
+            "the endpoint {name} has stopped in a partition, because a dead letter has no room and its sender can't wait apart"
+        );
         let todo = format!(
             "find the cause with `fleetline dead-letter list {name}`, then resend or delete the dead letters"
         );
@@ -98,31 +106,24 @@ pub(crate) fn of_endpoint(name: &str, report: &Report, streams: &StreamCatalog, 
         issues.push(issue("endpoint-senders-waiting", name, what, todo));
     }
     if report.has_dropped(now_ms) {
-        let what = format!("the endpoint {name} has dropped {} messages", report.dropped);
+        let what = format!("{name} has dropped {} messages that the hub can't store", report.dropped);
+        let todo =
+            "the log names their topics and the reasons; this issue ends an hour after the last such message";
+        issues.push(issue("bridge-dropped-messages", name, what, todo));
+    }
+    let full = report.partitions.iter().filter(|(_, partition)| partition.is_full());
+    let full: Vec<PartitionId> = full.map(|(id, _)| PartitionId(*id)).collect();
+    if !full.is_empty() {
+        let what = format!(
+            "the dead letters of {name} fill their budget in {}, so further failing messages wait in the log",
+            name_partitions(streams, &full)
+        );
         let todo = format!(
-            "the log and `fleetline dead-letter list {name}` show the senders and the reasons; an endpoint of routes delivers the messages when you replay it; this issue ends an hour after the last drop"
+            "repair the cause that `fleetline dead-letter list {name}` shows and run `fleetline dead-letter resend {name} --all`, or delete dead letters; the waiting messages then continue by themselves"
         );
-        issues.push(issue("endpoint-dropped-messages", name, what, todo));
+        issues.push(issue("dead-letters-full", name, what, todo));
     }
-    if report.is_behind() {
-        let behind = report.partitions.iter().filter(|(_, partition)| partition.is_behind);
-        let partitions = name_partitions(streams, &Vec::from_iter(behind.map(|(id, _)| PartitionId(*id))));
-        let what = format!(
-            "the backlog of the endpoint {name} takes up more than half of the retention in {partitions}"
-        );
-        let todo = "resume the endpoint, repair its destination or make it faster, or raise the retention before undelivered messages are deleted";
-        issues.push(issue("endpoint-behind", name, what, todo));
-    }
-    let deleted = report.sum(|partition| partition.deleted);
-    if deleted > 0 || report.last_lost_ms.is_some_and(|lost_ms| now_ms < lost_ms + LOSS_REPORTED_MS) {
-        let what = format!(
-            "{} records were deleted by retention or lost before the endpoint {name} read them",
-            report.lost + deleted
-        );
-        let todo = "unless a disk was damaged, raise the retention above the longest expected outage; this issue ends an hour after the last loss";
-        issues.push(issue("endpoint-lost-messages", name, what, todo));
-    }
-    if report.last_uncertain_ms.is_some_and(|uncertain_ms| now_ms < uncertain_ms + LOSS_REPORTED_MS) {
+    if report.last_uncertain_ms.is_some_and(|uncertain_ms| now_ms < uncertain_ms + UNCERTAIN_REPORTED_MS) {
         let what = format!(
             "the endpoint {name} couldn't evaluate {} messages, because the history had no room for their routes or twins",
             report.uncertain
@@ -147,7 +148,7 @@ pub(crate) fn paused(endpoints: &[&str]) -> Finding {
 
 pub(crate) fn paused_by_operator(name: &str) -> Finding {
     let what = format!("the endpoint {name} is paused, and its messages wait in the log");
-    let todo = format!("run `fleetline endpoint resume {name}` before retention deletes them");
+    let todo = format!("run `fleetline endpoint resume {name}`");
     issue("endpoint-paused", name, what, todo)
 }
 

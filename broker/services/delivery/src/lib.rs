@@ -46,6 +46,7 @@ mod parked;
 mod partitions;
 mod pause;
 mod progress;
+mod readers;
 mod records;
 mod route_matching;
 mod route_owner;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::Account;
 use tokio::sync::watch;
@@ -18,6 +19,7 @@ const ENDPOINT_BYTES_MAX: usize = 16 << 20;
 
 /// The counts of one owner on this node, and its pauses after failures.
 pub struct Outbox {
+    pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) progress: Arc<Progress>,
     /// Admits one attempt while other endpoints hold the node's memory, so that slow endpoints can't hold up this endpoint.
@@ -27,11 +29,17 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn new(devices: Arc<dyn DeviceHub>, progress: Arc<Progress>, memory: &Account) -> Arc<Outbox> {
+    pub(crate) fn new(cluster: Arc<dyn Cluster>, progress: Arc<Progress>, memory: &Account) -> Arc<Outbox> {
         // The counts outlast a replay, but the pauses don't.
         progress.gate.reset();
         let memory = memory.guaranteed_share(ENDPOINT_BYTES_MAX);
-        Arc::new(Outbox { devices, progress, memory, wakeups: watch::Sender::new(()) })
+        Arc::new(Outbox {
+            devices: cluster.devices(),
+            cluster,
+            progress,
+            memory,
+            wakeups: watch::Sender::new(()),
+        })
     }
 
     /// The owner's name in commands, documents and metrics.
@@ -50,9 +58,9 @@ impl Outbox {
         self.wakeups.send_replace(());
     }
 
-    /// Counts and logs a message that is lost, because it can't even become a dead letter.
+    /// Counts and logs a message of a bridge that no partition stores, and that therefore can't become a dead letter.
     pub fn dropped(&self, sender: &str, reason: &str) {
-        self.progress.dropped_because(sender, reason);
+        self.progress.dropped(sender, reason);
     }
 
     /// Shows in the status why the destination can't be reached, or that it can. The owner has its own health issue for that.
@@ -63,7 +71,6 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use fleetline_hub::cluster::Cluster;
     use fleetline_hub::memory_pool::{MemoryPool, Purpose};
     use futures::FutureExt;
 
@@ -75,8 +82,8 @@ mod tests {
     }
 
     fn endpoint_memory(node_memory: &Account) -> Account {
-        let devices = memory_hub(1, 1).node(1).devices();
-        Outbox::new(devices.clone(), Progress::new("out", devices), node_memory).memory.clone()
+        let node = memory_hub(1, 1).node(1);
+        Outbox::new(node.clone(), Progress::new("out", node.devices()), node_memory).memory.clone()
     }
 
     #[tokio::test]

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::hub_error;
-use fleetline_types::PartitionId;
+use fleetline_types::{Offset, PartitionId};
 use parking_lot::Mutex;
 
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
@@ -40,6 +41,7 @@ pub struct OwnerKind {
     pub(crate) existing: Box<dyn Fn() -> OwnerNames + Send + Sync>,
     /// See [`OwnerKind::of_dead_letters`].
     pub(crate) has_only_dead_letters: bool,
+    cluster: Arc<dyn Cluster>,
     devices: Arc<dyn DeviceHub>,
     memory: Account,
     outboxes: Mutex<BTreeMap<String, Arc<Outbox>>>,
@@ -48,32 +50,33 @@ pub struct OwnerKind {
 impl OwnerKind {
     /// `existing` reads this node's hub settings.
     pub fn new(
-        devices: Arc<dyn DeviceHub>,
+        cluster: Arc<dyn Cluster>,
         kind: &'static str,
         existing: impl Fn() -> OwnerNames + Send + Sync + 'static,
     ) -> Arc<OwnerKind> {
-        OwnerKind::build(devices, kind, Box::new(existing), false)
+        OwnerKind::build(cluster, kind, Box::new(existing), false)
     }
 
     /// Owners that deliver by themselves, and use their couriers only for dead letters. The status of routing lists such an owner
     /// only while it has any, and doesn't show its errors, which can quote a message.
     pub fn of_dead_letters(
-        devices: Arc<dyn DeviceHub>,
+        cluster: Arc<dyn Cluster>,
         kind: &'static str,
         existing: impl Fn() -> OwnerNames + Send + Sync + 'static,
     ) -> Arc<OwnerKind> {
-        OwnerKind::build(devices, kind, Box::new(existing), true)
+        OwnerKind::build(cluster, kind, Box::new(existing), true)
     }
 
     fn build(
-        devices: Arc<dyn DeviceHub>,
+        cluster: Arc<dyn Cluster>,
         kind: &'static str,
         existing: Box<dyn Fn() -> OwnerNames + Send + Sync>,
         has_only_dead_letters: bool,
     ) -> Arc<OwnerKind> {
+        let devices = cluster.devices();
         let memory = devices.memory_pool().account(Purpose::Deliveries).share(NODE_BYTES_MAX);
         let outboxes = Mutex::default();
-        Arc::new(OwnerKind { kind, existing, has_only_dead_letters, devices, memory, outboxes })
+        Arc::new(OwnerKind { kind, existing, has_only_dead_letters, cluster, devices, memory, outboxes })
     }
 
     /// Deletes the dead letters of the removed owners whose names start with `prefix`, so that new owners don't get them.
@@ -104,7 +107,7 @@ impl OwnerKind {
     pub fn outbox(&self, name: &str) -> Arc<Outbox> {
         let create = || {
             let progress = Progress::new(&format!("{}:{name}", self.kind), self.devices.clone());
-            Outbox::new(self.devices.clone(), progress, &self.memory)
+            Outbox::new(self.cluster.clone(), progress, &self.memory)
         };
         self.outboxes.lock().entry(name.to_owned()).or_insert_with(create).clone()
     }
@@ -119,6 +122,14 @@ impl OwnerKind {
         partition: PartitionId,
     ) -> Result<BTreeMap<String, Range<u64>>, HubError> {
         backlog::stored_ranges(&*self.devices, &format!("{}:{name}", self.kind), partition).await
+    }
+
+    /// For each owner whose senders' messages wait in a partition's log: the first of those records. This doesn't wake the partition.
+    ///
+    /// # Errors
+    /// When the partition doesn't answer.
+    pub async fn first_waiting(&self, partition: PartitionId) -> Result<BTreeMap<String, Offset>, HubError> {
+        backlog::first_offsets(&*self.devices, &format!("{}:", self.kind), partition).await
     }
 
     /// The outboxes of the existing owners.

@@ -3,11 +3,16 @@
 //! A parked message with a time for its next attempt is waiting. Without that time it is a dead letter. Its key comes from its
 //! position in the log, so parking the same output again after a failover replaces the document.
 //!
+//! Invariant: a dead letter is deleted only after its delivery, by an operator, or with its owner.
+//!
 //! Not here: delivering parked messages (`scheduler`).
 
 pub(crate) mod backlog;
 mod index;
+mod letters;
 pub(crate) mod recent_senders;
+pub(crate) mod resend;
+pub(crate) mod settlement;
 pub(crate) mod slow_calls;
 mod store;
 pub(crate) mod takeover;
@@ -16,13 +21,15 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::Offsets;
+use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Scope};
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{Offset, PartitionId};
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::index::{Cursor, PARKED_MAX, Queue, Room};
-pub(crate) use self::store::{Change, Parking, Sorted, WhenFull, delete_all};
+pub(crate) use self::index::{Cursor, Queue};
+pub(crate) use self::store::{Change, Parking, Sorted, delete_all};
 use crate::failure::{Failure, printable};
 use crate::failure_budget::{self, RETRY};
 
@@ -31,14 +38,12 @@ const CODEC: Codec<Parked> = Codec::json();
 pub(crate) const PARKED: Table<Parked> = Table::new("route/parked/", CODEC);
 /// The leader that may park messages. The key is `<owner>/<term>`, and the value is that term.
 pub(crate) const CLAIMS: Table<u64> = Table::new("route/claim/", Codec::json());
-/// A document that would be larger doesn't hold its output. This leaves room for a longer reason within a document's 64 KiB.
-const DOCUMENT_BYTES_MAX: usize = 60 << 10;
-/// How long a dead letter is kept.
-const KEEP_MS: u64 = 14 * 24 * 60 * 60 * 1000;
+/// How far the clocks of two nodes can differ.
+const CLOCK_SKEW_MS: u64 = 60_000;
 /// The pause has reached its limit after this many retries.
 const GROWING_RETRIES: usize = 16;
 
-/// The device ID, topic or partition key. The outputs of one sender keep their order, and share a quota.
+/// The device ID, topic or partition key. The outputs of one sender keep their order.
 pub(crate) fn sender_of(output: &Output) -> Cow<'_, str> {
     String::from_utf8_lossy(output.message.key())
 }
@@ -46,7 +51,7 @@ pub(crate) fn sender_of(output: &Output) -> Cow<'_, str> {
 /// The stored form of a parked message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Parked {
+pub(crate) struct Parked<O = Output> {
     /// The offset of the source record. A restore converts it, and removes it if the record was lost.
     pub(crate) offset: Option<u64>,
     /// The output's position among the outputs of that record.
@@ -69,13 +74,39 @@ pub(crate) struct Parked {
     /// It waits for its first delivery, and its sender's later messages wait behind it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_held: bool,
-    /// `None` if the output is too large. It can then be resent only while the log has its record.
-    pub(crate) output: Option<Output>,
+    /// The generation of the endpoint that has last written it. Other owners and earlier releases store none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    generation: Option<u64>,
+    /// The number of the latest [`resend::Resend`] that has included it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    resend: Option<u64>,
+    /// `None` for a large output that was parked below feature level 6. The scheduler adds it later, if the log has its record.
+    pub(crate) output: Option<O>,
+}
+
+/// A parked message whose output isn't decoded.
+pub(crate) type Outline = Parked<IgnoredAny>;
+
+/// Decodes a document, whole or as an [`Outline`].
+pub(crate) fn decode<O: DeserializeOwned>(key: &str, value: &[u8]) -> Result<Parked<O>, HubError> {
+    serde_json::from_slice(value).map_err(|error| {
+        HubError::Internal(format!("the document {:?} can't be decoded: {error}", PARKED.name(key)))
+    })
+}
+
+impl<O> Parked<O> {
+    /// Whether it was last written before the replay that has started this generation. A generation is the time of its replay.
+    fn precedes(&self, generation: u64) -> bool {
+        match self.generation {
+            Some(written_in) => written_in < generation,
+            None => self.failed_ms.saturating_add(CLOCK_SKEW_MS) < generation,
+        }
+    }
 }
 
 impl Parked {
     fn new(output: &Output, now_ms: u64) -> Parked {
-        let mut parked = Parked {
+        Parked {
             offset: Some(output.message.offset.0),
             index: output.index,
             route: output.route.to_string(),
@@ -89,12 +120,10 @@ impl Parked {
             retries: 0,
             next_attempt_ms: None,
             is_held: false,
+            generation: None,
+            resend: None,
             output: Some(output.clone()),
-        };
-        if CODEC.encode(&parked).len() > DOCUMENT_BYTES_MAX {
-            parked.output = None;
         }
-        parked
     }
 
     fn held(output: &Output, now_ms: u64) -> Parked {
@@ -109,11 +138,16 @@ impl Parked {
         parked
     }
 
+    /// This document with the output that it lacks.
+    pub(crate) fn with_output(&self, output: Output) -> Parked {
+        Parked { output: Some(output), ..self.clone() }
+    }
+
     /// The outputs to send. `rebuilt` has the outputs that the owner makes of the record now. They are preferred, so that a
     /// corrected route repairs its parked messages.
     pub(crate) fn outputs(&self, id: ParkedId, rebuilt: &[Output]) -> Vec<Output> {
         let mut rebuilt: Vec<Output> =
-            rebuilt.iter().filter(|output| self.stands_for(output)).cloned().collect();
+            rebuilt.iter().filter(|output| self.stands_for(&output.route, output.scope)).cloned().collect();
         if self.is_held && rebuilt.len() > 1 {
             rebuilt.retain(|output| output.index == self.index);
         }
@@ -135,10 +169,10 @@ impl Parked {
 
     /// Whether this parked message stands for an output of a new evaluation. The index can't tell, because a changed route or
     /// twin shifts it.
-    fn stands_for(&self, output: &Output) -> bool {
+    fn stands_for(&self, route: &str, scope: Scope) -> bool {
         match self.scope {
-            Scope::Element(_) => output.scope == self.scope && *output.route == *self.route,
-            Scope::Route => *output.route == *self.route,
+            Scope::Element(_) => scope == self.scope && route == self.route,
+            Scope::Route => route == self.route,
             Scope::Message => true,
         }
     }
@@ -167,14 +201,10 @@ impl Parked {
     }
 
     /// Makes the message due now, with a new schedule of retries.
-    pub(crate) fn requeue(&mut self, now_ms: u64) {
+    fn requeue(&mut self, resend: Option<u64>, now_ms: u64) {
+        self.resend = resend;
         self.next_attempt_ms = Some(now_ms);
         self.retries = 0;
-    }
-
-    /// When a dead letter is deleted.
-    pub(crate) fn expiry_ms(&self) -> Option<u64> {
-        self.next_attempt_ms.is_none().then_some(self.failed_ms + KEEP_MS)
     }
 }
 
@@ -232,9 +262,17 @@ mod tests {
         parked.retry(&Failure::endpoint("500"), 0);
         assert_eq!(parked.next_attempt_ms, Some(250));
         (1..100).for_each(|_| parked.retry(&Failure::endpoint("500"), 0));
-        assert_eq!((parked.next_attempt_ms, parked.expiry_ms()), (Some(60_000), None));
+        assert_eq!(parked.next_attempt_ms, Some(60_000));
         parked.give_up("500", 2);
-        assert_eq!((parked.attempts, parked.expiry_ms()), (101, Some(2 + KEEP_MS)));
+        assert_eq!((parked.attempts, parked.next_attempt_ms), (101, None));
+    }
+
+    #[test]
+    fn a_letter_of_an_earlier_release_precedes_a_replay_only_if_no_clock_could_explain_that() {
+        let mut letter = Parked::dead(&output(0, "d", "{}"), "400", 5000);
+        assert_eq!([5001, 5001 + CLOCK_SKEW_MS].map(|replay_ms| letter.precedes(replay_ms)), [false, true]);
+        letter.generation = Some(900_000);
+        assert_eq!([900_000, 900_001].map(|replay_ms| letter.precedes(replay_ms)), [false, true]);
     }
 
     /// With its new offset, it would replace the row of a later message from the same millisecond in an upsert.

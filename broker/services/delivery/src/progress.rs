@@ -28,7 +28,7 @@ const DEAD_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A destination that has accepted a message counts as working for this long.
 const WORKING_MS: u64 = 10_000;
-/// How long dropped messages are reported.
+/// How long the dropped messages of a bridge are reported.
 const DROP_REPORTED_MS: u64 = 60 * 60 * 1000;
 
 /// The part of an endpoint's outage that isn't a partition.
@@ -75,19 +75,25 @@ pub(crate) struct PartitionReport {
     pub(crate) next: Option<u64>,
     /// The number of records from `next` on.
     pub(crate) backlog: u64,
-    /// The records from `next` on that are gone. They count as lost when the follower passes them.
-    pub(crate) deleted: u64,
     /// When the first of those records was enqueued. With windows, when its window ends.
     pub(crate) oldest_ms: Option<u64>,
-    /// The backlog takes up half of the retention.
-    pub(crate) is_behind: bool,
     pub(crate) retrying: u64,
     pub(crate) dead_letters: u64,
+    /// The used bytes of the budget of dead letters, and its size. That is 0 until the documents are read.
+    pub(crate) dead_letter_bytes: u64,
+    pub(crate) dead_letter_budget: u64,
     /// Since when the first held message waits.
     pub(crate) held_since_ms: Option<u64>,
-    /// The follower waits, because a quota is full.
+    /// The follower waits, because the budget is full, and the failing sender can't wait apart.
     pub(crate) is_blocked: bool,
     pub(crate) outage: Option<Outage>,
+}
+
+impl PartitionReport {
+    /// Whether no further dead letter has room.
+    pub(crate) fn is_full(&self) -> bool {
+        self.dead_letter_budget > 0 && self.dead_letter_bytes >= self.dead_letter_budget
+    }
 }
 
 /// The counts of one route for one endpoint.
@@ -108,8 +114,6 @@ pub(crate) struct Report {
     pub(crate) delivered: u64,
     pub(crate) delivered_bytes: u64,
     pub(crate) failures: u64,
-    pub(crate) lost: u64,
-    pub(crate) last_lost_ms: Option<u64>,
     /// Messages that weren't evaluated, because the history had no room for their routes or their twin.
     pub(crate) uncertain: u64,
     pub(crate) last_uncertain_ms: Option<u64>,
@@ -117,7 +121,7 @@ pub(crate) struct Report {
     pub(crate) late: u64,
     /// Messages that had nothing to store.
     pub(crate) skipped: u64,
-    /// Messages that exceeded their sender's quota, or that a bridge couldn't import.
+    /// Messages that a bridge couldn't import.
     pub(crate) dropped: u64,
     pub(crate) last_dropped_ms: Option<u64>,
     pub(crate) last_success_ms: Option<u64>,
@@ -137,8 +141,6 @@ impl Report {
         self.delivered += other.delivered;
         self.delivered_bytes += other.delivered_bytes;
         self.failures += other.failures;
-        self.lost += other.lost;
-        self.last_lost_ms = self.last_lost_ms.max(other.last_lost_ms);
         self.uncertain += other.uncertain;
         self.last_uncertain_ms = self.last_uncertain_ms.max(other.last_uncertain_ms);
         self.late += other.late;
@@ -170,8 +172,8 @@ impl Report {
         self.partitions.values().any(|partition| partition.is_blocked)
     }
 
-    pub(crate) fn is_behind(&self) -> bool {
-        self.partitions.values().any(|partition| partition.is_behind)
+    fn is_full(&self) -> bool {
+        self.partitions.values().any(PartitionReport::is_full)
     }
 
     /// Whether a sender's messages have waited for long enough to matter.
@@ -209,7 +211,7 @@ impl Report {
             Some(outage) if is_dead(outage) => Health::Dead,
             Some(_) => Health::Unhealthy,
             None if self.is_blocked() => Health::Unhealthy,
-            None if self.is_behind() || self.has_waiting_senders(now_ms) || self.has_dropped(now_ms) => {
+            None if self.is_full() || self.has_waiting_senders(now_ms) || self.has_dropped(now_ms) => {
                 Health::Degraded
             }
             None if self.last_success_ms.is_some() => Health::Healthy,
@@ -236,11 +238,9 @@ pub(crate) struct Progress {
     delivered: Counter,
     delivered_bytes: Counter,
     failures: Counter,
-    lost: Counter,
     late: Counter,
     parked: Counter,
     skipped: Counter,
-    dropped: Counter,
     latency: Histogram,
 }
 
@@ -264,11 +264,9 @@ impl Progress {
             delivered: counter!("fleetline_routing_delivered_total", "endpoint" => name.to_owned()),
             delivered_bytes: counter!("fleetline_routing_delivered_bytes_total", "endpoint" => name.to_owned()),
             failures: counter!("fleetline_routing_failures_total", "endpoint" => name.to_owned()),
-            lost: counter!("fleetline_routing_lost_total", "endpoint" => name.to_owned()),
             late: counter!("fleetline_routing_late_total", "endpoint" => name.to_owned()),
             parked: counter!("fleetline_routing_parked_total", "endpoint" => name.to_owned()),
             skipped: counter!("fleetline_routing_skipped_total", "endpoint" => name.to_owned()),
-            dropped: counter!("fleetline_routing_dropped_total", "endpoint" => name.to_owned()),
             latency: histogram!("fleetline_routing_latency_seconds", "endpoint" => name.to_owned()),
         })
     }
@@ -377,12 +375,8 @@ impl Progress {
         self.totals.lock().skipped += 1;
     }
 
-    /// Counts and logs a message that exceeds its sender's quota.
-    pub(crate) fn dropped(&self, sender: &str) {
-        self.dropped_because(sender, "its sender has too many undelivered messages");
-    }
-
-    pub(crate) fn dropped_because(&self, sender: &str, reason: &str) {
+    /// See [`Outbox::dropped`](crate::outbox::Outbox::dropped).
+    pub(crate) fn dropped(&self, sender: &str, reason: &str) {
         if let Some(suppressed) = LOG.allow((&self.name, "dropped")) {
             let reason = printable(reason);
             tracing::warn!(
@@ -392,7 +386,7 @@ impl Progress {
                 "a message was dropped, because {reason}"
             );
         }
-        self.dropped.increment(1);
+        counter!("fleetline_routing_dropped_total", "endpoint" => self.name.to_string()).increment(1);
         let now_ms = self.devices.now_ms();
         let mut totals = self.totals.lock();
         totals.dropped += 1;
@@ -533,9 +527,6 @@ impl PartitionProgress {
         if selection.late > 0 {
             self.count_late(selection.late);
         }
-        if selection.lost > 0 {
-            self.lost(selection.lost);
-        }
         let mut totals = self.endpoint.totals.lock();
         totals.matched += selection.matched;
         totals.unmatched += selection.unmatched;
@@ -586,26 +577,6 @@ impl PartitionProgress {
         totals.last_uncertain_ms = Some(now_ms);
     }
 
-    /// Counts records that were deleted or lost before the endpoint read them.
-    pub(crate) fn lost(&self, records: u64) {
-        let endpoint = &self.endpoint;
-        if let Some(suppressed) = LOG.allow((&endpoint.name, "lost")) {
-            let (endpoint, partition) = (&*endpoint.name, self.partition.0);
-            tracing::warn!(
-                endpoint,
-                partition,
-                records,
-                suppressed,
-                "records were not delivered, because they were deleted by retention or lost to disk damage"
-            );
-        }
-        endpoint.lost.increment(records);
-        self.report.lock().deleted = 0;
-        let mut totals = endpoint.totals.lock();
-        totals.lost += records;
-        totals.last_lost_ms = Some(endpoint.devices.now_ms());
-    }
-
     /// Asks the follower to park its oldest message, if that message is failing. Returns whether it is.
     pub(crate) fn request_skip(&self) -> bool {
         let report = self.report.lock();
@@ -648,7 +619,12 @@ mod tests {
                 UNHEALTHY_AFTER_MS,
                 Health::Degraded,
             ),
-            (Some(0), PartitionReport { is_behind: true, ..fine() }, 0, Health::Degraded),
+            (
+                Some(0),
+                PartitionReport { dead_letter_bytes: 9, dead_letter_budget: 9, ..fine() },
+                0,
+                Health::Degraded,
+            ),
         ] {
             let report = report(last_success_ms, partition);
             assert_eq!(report.health(now_ms), expected, "{report:?} at {now_ms}");

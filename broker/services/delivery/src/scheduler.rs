@@ -18,6 +18,8 @@ pub(crate) mod lane;
 pub(crate) mod lookahead;
 mod queues;
 pub(crate) mod schedule;
+mod stalled;
+mod upkeep;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -39,8 +41,8 @@ use crate::failure::Failure;
 use crate::owner::Owner;
 use crate::parked::{Cursor, Parking, Queue};
 
-/// Operators change the documents from any node, and their wake-up can be lost. So the documents are also read again this often.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+/// The longest time between two searches for due messages.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between two searches for due messages.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a paused owner is asked again, and the pause after an error of the hub.
@@ -68,20 +70,7 @@ impl Scheduler {
 
     /// Never returns. A wake-up ends all pauses.
     pub(crate) async fn run(self, wakeups: watch::Receiver<()>) {
-        tokio::join!(biased; self.maintain(wakeups), self.run_jobs());
-    }
-
-    async fn maintain(&self, mut wakeups: watch::Receiver<()>) {
-        loop {
-            let is_woken = tokio::select! {
-                biased;
-                Ok(()) = wakeups.changed() => true,
-                () = sleep(RELOAD_INTERVAL) => false,
-            };
-            if let Err(error) = self.parking.maintain(is_woken).await {
-                tracing::debug!(%error, "reading parked messages failed, and will be retried");
-            }
-        }
+        tokio::join!(biased; self.maintain(wakeups), self.do_chores(), self.watch_stalled(), self.run_jobs());
     }
 
     async fn run_jobs(&self) {
@@ -124,7 +113,7 @@ impl Scheduler {
     /// Updates the due queues. Returns the cursors to read for, and the time until another queue is due.
     fn scan(&self, schedule: &mut Schedule) -> (Option<Vec<Cursor>>, Duration) {
         if self.parking.index.lock().is_empty() {
-            return (None, RELOAD_INTERVAL);
+            return (None, IDLE_INTERVAL);
         }
         let Some(outlet) = self.owner.outlet() else { return (None, PAUSE) };
         let (now_ms, passed) = (self.parking.devices.now_ms(), self.passed(&outlet));
@@ -135,7 +124,7 @@ impl Scheduler {
         let (due, next_ms) = index.due(now_ms, passed);
         schedule.set_due(due);
         let cursors = schedule.start_read(|| index.cursors(progress.partition, passed, all_fail));
-        (cursors, Duration::from_millis(next_ms - now_ms).min(RELOAD_INTERVAL))
+        (cursors, Duration::from_millis(next_ms - now_ms).min(IDLE_INTERVAL))
     }
 
     /// The offset before which waiting messages may be sent.

@@ -16,6 +16,7 @@ use fleetline_routes::Origin;
 use fleetline_routes::setting::ROUTING;
 use fleetline_runtime::health::{Description, Finding, Outages};
 use fleetline_runtime::leader::{leading_term, supervise_on, wait_for};
+use fleetline_runtime::readers::Readers;
 use fleetline_runtime::rpc::{Method, Router};
 use fleetline_runtime::{Codec, Service};
 use fleetline_types::{PartitionId, Term};
@@ -31,7 +32,6 @@ use crate::destination::{Context, DeliveryOptions};
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
 use crate::owner_kind::OwnerKind;
 use crate::owner_name::split_name;
-use crate::parked::PARKED_MAX;
 use crate::progress::{Progress, Report};
 use crate::route_versions::History;
 use crate::{cleanup, endpoints, follower, health_issues, partitions};
@@ -303,15 +303,11 @@ impl Delivery {
         };
         wait_for(&*self.cluster, is_needed).await;
         loop {
-            let mut most_parked = 0;
-            for (name, report) in self.reports().await {
-                health_issues::set_gauges(&name, &report, self.devices.now_ms());
-                let parked =
-                    report.partitions.values().map(|partition| partition.retrying + partition.dead_letters);
-                most_parked = parked.fold(most_parked, u64::max);
+            let reports = self.reports().await;
+            for (name, report) in &reports {
+                health_issues::set_gauges(name, report, self.devices.now_ms());
             }
-            gauge!("fleetline_routing_parked_messages").set(most_parked as f64);
-            gauge!("fleetline_routing_parked_messages_max").set(PARKED_MAX as f64);
+            health_issues::set_budget_gauges(reports.values());
             gauge!("fleetline_routing_memory_bytes").set(self.memory.used() as f64);
             gauge!("fleetline_routing_memory_bytes_max").set(self.memory.limit() as f64);
             let full_streams = health_issues::full_streams(&*self.cluster).await;
@@ -336,6 +332,10 @@ impl Service for Delivery {
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
         Some(self)
+    }
+
+    fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
+        vec![self]
     }
 
     fn health_issues(&self) -> Vec<Finding> {

@@ -9,7 +9,7 @@ use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId};
 use tokio::time::sleep;
 
-use crate::parked::{Parking, WhenFull};
+use crate::parked::Parking;
 use crate::progress::PartitionProgress;
 use crate::route_matching::{Selection, Selector};
 use crate::route_versions::reader::Reader;
@@ -54,18 +54,24 @@ impl Source {
             let mut selection = selector.select(page, from).await?;
             let Some(wait) = selection.wait else {
                 selection.next = selection.next.min(page.next);
+                if selection.lost > 0 {
+                    self.parking.record_loss(from..selection.next).await?;
+                }
                 return Ok(selection);
             };
             sleep(wait).await;
         }
     }
 
-    /// Stores the outputs that have a defect as dead letters, and removes them from the list. Those beyond their
-    /// sender's quota are dropped and counted, because only a replay can deliver either.
+    /// Stores the outputs that have a defect as dead letters, and removes them from the list. Fails while the budget
+    /// of dead letters is full, so the partition waits.
     pub(crate) async fn park_defects(&self, outputs: &mut Vec<Output>) -> Result<(), HubError> {
         for output in outputs.iter() {
-            if let Some(defect) = &output.defect {
-                self.parking.park(output, defect, WhenFull::Drop).await?;
+            if let Some(defect) = &output.defect
+                && !self.parking.park(output, defect).await?
+            {
+                self.progress.report.lock().is_blocked = true;
+                return Err(HubError::Unavailable("room for a dead letter".to_owned()));
             }
         }
         outputs.retain(|output| output.defect.is_none());

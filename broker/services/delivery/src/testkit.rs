@@ -10,7 +10,6 @@ use fleetline_access::policy::default_policies;
 use fleetline_batch::{BatchBuilder, BatchReader, Compression, Producer, RecordRef};
 use fleetline_devices::endpoints::TELEMETRY;
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory::{MemoryHub, MemoryOptions};
 use fleetline_hub::outbound::PAUSED_SETTING;
@@ -124,8 +123,9 @@ pub(crate) async fn until(mut condition: impl AsyncFnMut() -> bool) {
 }
 
 /// The names of the setting `mqtt-bridges` as owners.
-fn bridges(devices: Arc<dyn DeviceHub>) -> Arc<OwnerKind> {
-    OwnerKind::new(devices.clone(), "bridge", move || {
+fn bridges(cluster: Arc<dyn Cluster>) -> Arc<OwnerKind> {
+    let devices = cluster.devices();
+    OwnerKind::new(cluster, "bridge", move || {
         let settings = devices.settings();
         let names = settings.get(&MQTT_BRIDGES).keys().cloned().collect();
         OwnerNames { version: settings.version(&MQTT_BRIDGES), names, kept_prefixes: Vec::new() }
@@ -162,7 +162,7 @@ impl World {
             let mut services = Services::default();
             let cluster: Arc<dyn Cluster> = hub.node(node);
             let delivery = Delivery::with_opener(cluster.clone(), options.clone(), opener.clone());
-            delivery.add_owners(bridges(hub.node(node).devices()));
+            delivery.add_owners(bridges(cluster.clone()));
             delivery.services().into_iter().for_each(|service| services.add(service));
             let mut tasks = JoinSet::new();
             services.start(&mut tasks);

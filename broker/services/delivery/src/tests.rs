@@ -4,6 +4,7 @@ mod accounting;
 mod api;
 mod budget;
 mod data_rules;
+mod dead_letters;
 mod failures;
 mod full_partition;
 mod handover;
@@ -12,6 +13,7 @@ mod lifecycle;
 mod memory;
 mod monitoring;
 mod owners;
+mod readers;
 mod recreation;
 mod scheduler_model;
 mod sparkplug;
@@ -134,6 +136,11 @@ fn start(limits: Limits, partitions: u32) -> (World, Arc<Mock>) {
 /// The limits of a webhook that takes one message per request.
 fn one_by_one() -> Limits {
     Limits { batch_outputs: 1, lanes: 8, ..Limits::default() }
+}
+
+/// Gives each owner room for this many small dead letters in each partition. Call this before anything is parked.
+fn set_budget(world: &World, letters: u64) {
+    *world.hub.reported_retention.lock() = Some((u64::MAX, letters * (10 << 10)));
 }
 
 fn send_all(hub: &MemoryHub, device: &str, bodies: &[&str]) {

@@ -98,7 +98,7 @@ impl Topics {
     ) -> Arc<Topics> {
         let topics = Arc::new(Topics {
             devices: cluster.devices(),
-            bridge_owners: bridge_owners(cluster.devices()),
+            bridge_owners: bridge_owners(cluster.clone()),
             size_limit: Arc::new(MessageSizeLimit::new(cluster.devices())),
             cluster,
             connections,

@@ -1,5 +1,7 @@
 //! `fleetline dead-letter …`: lists, resends and deletes the messages that an endpoint has refused.
 
+use std::time::{Duration, Instant};
+
 use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Value, json};
@@ -11,6 +13,8 @@ use crate::{CliError, preview};
 
 /// The dead letters of one request.
 const PAGE: usize = 100;
+/// The shortest pause between two requests for the progress of a resend.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand, Debug)]
 pub enum DeadLetterCommand {
@@ -29,10 +33,18 @@ pub enum DeadLetterCommand {
         json: bool,
     },
     /// Sends dead letters to their endpoint again. A message that is refused again stays a dead letter.
+    ///
+    /// If a resend is running already, this command joins it, and sends no message twice.
     #[command(after_help = "Examples:
   fleetline dead-letter resend db 3-1207-0
-  fleetline dead-letter resend db --all")]
-    Resend(Selection),
+  fleetline dead-letter resend db --all --wait")]
+    Resend {
+        #[command(flatten)]
+        selection: Selection,
+        /// Show the progress until the resend has ended, and fail if a message is refused again.
+        #[arg(long)]
+        wait: bool,
+    },
     /// Deletes dead letters.
     #[command(after_help = "Example:
   fleetline dead-letter delete db 3-1207-0 3-1215-0")]
@@ -63,13 +75,19 @@ pub(super) async fn execute(rest: &mut Rest, command: DeadLetterCommand) -> Resu
             let letters = read(rest, &endpoint, max).await?;
             Ok(if json { format!("{:#}", Value::from(letters)) } else { letter_table(&letters) })
         }
-        DeadLetterCommand::Resend(selection) => act(rest, &selection, "resend", "queued for delivery").await,
+        DeadLetterCommand::Resend { selection, wait } => {
+            let (count, queued) = act(rest, &selection, "resend", "queued for delivery").await?;
+            if !wait || count == 0 {
+                return Ok(queued);
+            }
+            follow_resend(rest, &selection.endpoint, queued).await
+        }
         DeadLetterCommand::Delete { selection, yes } => {
             if selection.all && !yes {
                 progress!("All dead letters of {} will be deleted.", selection.endpoint);
                 preview::ask()?;
             }
-            act(rest, &selection, "delete", "deleted").await
+            act(rest, &selection, "delete", "deleted").await.map(|(_, summary)| summary)
         }
     }
 }
@@ -95,15 +113,51 @@ fn letter_table(letters: &[Value]) -> String {
     table(["ID", "SENDER", "ENQUEUED", "ATTEMPTS", "NEXT ATTEMPT", "REASON"], letters.iter().map(row))
 }
 
-/// `action` is the last segment of the path, and `done` describes its effect.
-async fn act(rest: &mut Rest, selection: &Selection, action: &str, done: &str) -> Result<String, CliError> {
+/// Prints the progress of the latest resend, and returns its result. `queued` describes this command's request.
+async fn follow_resend(rest: &mut Rest, endpoint: &str, queued: String) -> Result<String, CliError> {
+    let call = Call::new(Method::GET, &["hub", "routing", "endpoints", endpoint, "resend"]);
+    let mut shown = String::new();
+    loop {
+        let started = Instant::now();
+        let answer = rest.call(call.clone()).await?.json()?;
+        if answer["resend"].is_null() {
+            return Ok(format!("{queued}; the hub has recorded no progress, which needs feature level 6"));
+        }
+        let [total, delivered, refused, waiting] = ["total", "delivered", "refused", "waiting"]
+            .map(|name| answer["resend"][name].as_u64().unwrap_or(0));
+        let state = format!("delivered {delivered} of {total}, refused again {refused}");
+        match (waiting, refused) {
+            (0, 0) => return Ok(state),
+            (0, _) => {
+                let hint = format!("`fleetline dead-letter list {endpoint}` shows the reasons");
+                return Err(CliError::Failed(format!("{state}: {hint}")));
+            }
+            _ if state != shown => progress!("{state}, waiting {waiting}"),
+            _ => {}
+        }
+        shown = state;
+        // The hub reads all dead letters for each answer.
+        tokio::time::sleep(POLL_INTERVAL.max(started.elapsed() * 4)).await;
+    }
+}
+
+/// `action` is the last segment of the path, and `done` describes its effect. Returns the number of messages, and a summary.
+async fn act(
+    rest: &mut Rest,
+    selection: &Selection,
+    action: &str,
+    done: &str,
+) -> Result<(u64, String), CliError> {
     let body = if selection.all { json!({ "all": true }) } else { json!({ "ids": selection.ids }) };
     let call =
         Call::new(Method::POST, &["routing", "endpoints", &selection.endpoint, "dead-letters", action]);
     let answer = rest.call(call.json(&body)).await?.json()?;
-    let summary = format!("dead letters {done}: {}", answer["count"]);
+    let mut summary = format!("dead letters {done}: {}", answer["count"]);
+    if let Some(joined) = answer["joined"].as_u64() {
+        summary = format!("{summary}, of which {joined} were in the running resend already");
+    }
     match list(&answer["notFound"]) {
-        missing if missing.is_empty() => Ok(summary),
+        missing if missing.is_empty() => Ok((answer["count"].as_u64().unwrap_or(0), summary)),
         missing => Err(CliError::Failed(format!("{summary}; not found: {missing}"))),
     }
 }

@@ -196,6 +196,21 @@ async fn doing_less_than_was_asked_is_an_error() {
 }
 
 #[tokio::test]
+async fn a_resend_can_be_joined_and_followed_to_its_result() {
+    let joined = || fake_response(200, r#"{"count":2,"notFound":[],"joined":2}"#);
+    let progress = |delivered: u64, refused: u64| {
+        let waiting = 3 - delivered - refused;
+        let resend = json!({ "total": 3, "delivered": delivered, "refused": refused, "waiting": waiting });
+        fake_response(200, &json!({ "resend": resend }).to_string())
+    };
+    let hub = FakeHub::start(vec![joined(), joined(), progress(1, 0), progress(2, 1)]).await;
+    let queued = run(&hub, "dead-letter|resend|db|--all").await.unwrap();
+    assert_eq!(queued, "dead letters queued for delivery: 2, of which 2 were in the running resend already");
+    let error = run(&hub, "dead-letter|resend|db|--all|--wait").await.unwrap_err();
+    assert!(error.to_string().starts_with("delivered 2 of 3, refused again 1"), "{error}");
+}
+
+#[tokio::test]
 async fn the_outcome_of_a_skip_is_unknown_if_a_node_does_not_answer() {
     let hub = FakeHub::start(vec![fake_response(200, r#"{"partitions":[],"missingNodes":[2]}"#)]).await;
     let error = run(&hub, "endpoint|skip|db").await.unwrap_err();

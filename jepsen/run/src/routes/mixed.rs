@@ -48,7 +48,7 @@ pub struct FleetOptions {
     /// The devices of the mixed fleet. Each sends one message per second.
     #[arg(long, default_value_t = 360, value_parser = clap::value_parser!(u32).range(20..=2000))]
     devices: u32,
-    /// How long the mixed fleet sends. The limit keeps each device within its quota.
+    /// How long the mixed fleet sends.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(2..=900))]
     seconds: u32,
     /// Checks only the accounts of the mixed fleet, and skips the run without odd devices.

@@ -285,6 +285,7 @@ test("endpoints: errors, replay, and dead letters", "#/endpoints/pager", async (
   await finish(page, "Done");
   await press(row(page, "0-7-0"), "Resend");
   await finish(page, "Resend");
+  await page.getByText("Resending, 2 to go: 1 of 3 delivered, 0 refused again.").waitFor();
   await press(page, "Delete all");
   await finish(page, "Delete");
   await page.getByText("No dead letters").waitFor();

@@ -24,6 +24,11 @@ export class RoutingApi {
    * @param {import("./admin-api.mjs").Send} send
    */
   answer(method, url, body, send) {
+    if (url.pathname === "/hub/routing/endpoints/pager/resend") {
+      const isResent = this.admin.changes.some(([, path]) => path.endsWith("/resend"));
+      send(200, { resend: isResent ? { total: 3, delivered: 1, refused: 0, waiting: 2 } : null });
+      return true;
+    }
     if (!/^\/(routing\/|hub\/streams)/.test(url.pathname)) return false;
     if (method !== "GET") this.admin.record(method, url, body);
     const request = body ? JSON.parse(body) : {};

@@ -1,32 +1,29 @@
-//! Lists, resends and deletes the parked messages of an endpoint. Any node does this, by reading and changing the documents.
+//! Lists, resends and deletes the parked messages of an endpoint.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fleetline_devices::{Bulk, BulkItem, Condition, Op};
-use fleetline_hub::devices::hub::AskError;
+use fleetline_access::{Action, Resource};
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::viewer::Viewer;
-use fleetline_routes::Output;
-use fleetline_runtime::documents::Entry;
-use fleetline_types::PartitionId;
+use fleetline_routes::{Origin, Output};
 use fleetline_types::utc::format_time;
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{read_json, time};
+use crate::outbox::Outbox;
+use crate::parked::resend::{self, Outcome, READ_RETRIES, StoredLetters, with_ids};
 use crate::parked::{PARKED, Parked, ParkedId, key_prefix};
 use crate::partitions;
 use crate::service::Delivery;
 
-/// The most messages in one response. Each message can have 60 KiB.
+/// The most messages in one response, and the bytes after which it gets no further message.
 const PAGE_MAX: usize = 100;
-/// The documents that one log entry changes.
-const BULK_DOCUMENTS: u32 = 32;
-/// How often a read is repeated while a partition has no leader.
-const READ_RETRIES: u32 = 4;
+const PAGE_BYTES: usize = 8 << 20;
 pub(super) const HIDDEN_REASON: &str = "the reason needs the action twins/read";
+pub(super) const HIDDEN_TOPIC_REASON: &str = "the message and the reason need the action mqtt/listen";
 
 fn parse_id(text: &str) -> Result<ParkedId, RestError> {
     let invalid = || RestError::invalid(format!("{text:?} is not the ID of a dead letter, such as 3-1207-0"));
@@ -42,7 +39,7 @@ pub(super) async fn list(delivery: Arc<Delivery>, request: RestRequest) -> RestR
         Some(_) => return Err(RestError::invalid("top must be a positive number")),
     };
     let from = request.query.get("from").map(parse_id).transpose()?.unwrap_or_default();
-    let mut found = Vec::new();
+    let (mut found, mut bytes, mut next) = (Vec::new(), 0, None);
     for (partition, _) in partitions::all(&*delivery.cluster) {
         if partition < from.partition {
             continue;
@@ -53,20 +50,34 @@ pub(super) async fn list(delivery: Arc<Delivery>, request: RestRequest) -> RestR
         if partition == from.partition {
             scan = scan.starting_at(&from.key(outbox.name()));
         }
-        while found.len() <= top {
+        while next.is_none() {
             let Some(page) = scan.next_page().await? else { break };
-            found.extend(with_ids(partition, page));
+            for (id, entry) in with_ids(partition, page) {
+                if found.len() == top || bytes >= PAGE_BYTES {
+                    next = Some(id.to_string());
+                    break;
+                }
+                bytes += entry.value.output.as_ref().map_or(0, Output::size);
+                found.push((id, entry));
+            }
         }
     }
-    let next = found.get(top).map(|(id, _)| id.to_string());
     let viewer = Viewer::of(&request.principal);
-    let items: Vec<Value> =
-        found.into_iter().take(top).map(|(id, entry)| describe(id, entry.value, viewer)).collect();
+    if !request.principal.may(Action::ListenMqtt, Resource::Hub) {
+        found.iter_mut().for_each(|(id, entry)| withhold_topic(*id, &mut entry.value));
+    }
+    let items: Vec<Value> = found.into_iter().map(|(id, entry)| describe(id, entry.value, viewer)).collect();
     Ok(json_response(StatusCode::OK, &viewer.json(json!({ "items": items, "next": next }))))
 }
 
-fn with_ids(partition: PartitionId, page: Vec<Entry<Parked>>) -> Vec<(ParkedId, Entry<Parked>)> {
-    page.into_iter().filter_map(|entry| Some((ParkedId::of_key(partition, &entry.key)?, entry))).collect()
+/// Removes the content of a dead letter that comes from an MQTT topic.
+fn withhold_topic(id: ParkedId, parked: &mut Parked) {
+    let is_published = parked.output.as_ref().is_some_and(|output| output.message.origin == Origin::Topics);
+    if is_published || id.partition.number_of_topics().is_some() {
+        parked.output = None;
+        parked.key.clear();
+        HIDDEN_TOPIC_REASON.clone_into(&mut parked.reason);
+    }
 }
 
 fn describe(id: ParkedId, mut parked: Parked, viewer: Viewer) -> Value {
@@ -90,30 +101,8 @@ fn describe(id: ParkedId, mut parked: Parked, viewer: Viewer) -> Value {
         "reason": parked.reason,
         "attempts": parked.attempts,
         "nextAttemptTime": time(parked.next_attempt_ms),
-        "expiryTime": time(parked.expiry_ms()),
         "message": parked.output.as_ref().map(Output::to_json),
     })
-}
-
-/// An operator's action on parked messages.
-#[derive(Clone, Copy)]
-pub(super) enum Change {
-    Resend,
-    Delete,
-}
-
-impl Change {
-    fn operation(self, entry: Entry<Parked>, now_ms: u64) -> BulkItem {
-        let Entry { key, version, value: mut parked, .. } = entry;
-        let write = match self {
-            Change::Delete => PARKED.operation(&key, Condition::any(), None),
-            Change::Resend => {
-                parked.requeue(now_ms);
-                PARKED.operation(&key, Condition::tag(version), Some(&parked))
-            }
-        };
-        BulkItem { op: Some(Op::PutDocument(write)) }
-    }
 }
 
 #[derive(Deserialize)]
@@ -125,55 +114,62 @@ struct Choice {
     all: bool,
 }
 
-/// `POST /routing/endpoints/{name}/dead-letters/resend` and `…/delete`.
-pub(super) async fn change(delivery: Arc<Delivery>, mut request: RestRequest, change: Change) -> RestResult {
-    let outbox = delivery.named_outbox(request.params.get("name")).await?;
-    let Choice { ids, all } = read_json(&mut request).await?;
+/// The IDs in a request's body, or `None` for all messages.
+async fn read_choice(request: &mut RestRequest) -> Result<Option<BTreeSet<ParkedId>>, RestError> {
+    let Choice { ids, all } = read_json(request).await?;
     if all != ids.is_empty() {
         return Err(RestError::invalid(r#"the body needs either a list "ids" or "all": true"#));
     }
     let ids = ids.iter().map(|id| parse_id(id)).collect::<Result<BTreeSet<ParkedId>, RestError>>()?;
-    let chosen = (!all).then_some(&ids);
-    let outcome = change_everywhere(&delivery, outbox.name(), chosen, change).await;
-    // Some partitions may have changed even after an error.
-    delivery.wake(&outbox).await;
-    let changed = outcome?;
-    let not_found: Vec<String> = ids.difference(&changed).map(ParkedId::to_string).collect();
-    Ok(json_response(StatusCode::OK, &json!({ "count": changed.len(), "notFound": not_found })))
+    Ok((!all).then_some(ids))
 }
 
-/// Changes the chosen messages, or all messages. Returns the IDs of the changed messages.
-async fn change_everywhere(
+fn letters_of<'a>(delivery: &'a Delivery, outbox: &'a Outbox) -> StoredLetters<'a> {
+    let partitions =
+        partitions::all(&*delivery.cluster).into_iter().map(|(partition, _)| partition).collect();
+    StoredLetters { devices: &*delivery.devices, owner: outbox.name(), partitions }
+}
+
+/// `GET /hub/routing/endpoints/{name}/resend`.
+pub(super) async fn resend_progress(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
+    let outbox = delivery.named_outbox(request.params.get("name")).await?;
+    let progress = letters_of(&delivery, &outbox).progress().await?;
+    Ok(json_response(StatusCode::OK, &json!({ "resend": progress })))
+}
+
+/// `POST /routing/endpoints/{name}/dead-letters/resend`.
+pub(super) async fn resend(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
+    let outbox = delivery.named_outbox(request.params.get("name")).await?;
+    let chosen = read_choice(&mut request).await?;
+    let number = match letters_of(&delivery, &outbox).resend_number().await {
+        // A partition that doesn't answer must not keep the chosen letters of other partitions from being sent.
+        Err(_) if chosen.is_some() => None,
+        number => number?,
+    };
+    apply(&delivery, &outbox, resend::Action::Resend(number), chosen.as_ref()).await
+}
+
+/// `POST /routing/endpoints/{name}/dead-letters/delete`.
+pub(super) async fn delete(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
+    let outbox = delivery.named_outbox(request.params.get("name")).await?;
+    let chosen = read_choice(&mut request).await?;
+    apply(&delivery, &outbox, resend::Action::Delete, chosen.as_ref()).await
+}
+
+async fn apply(
     delivery: &Delivery,
-    endpoint: &str,
+    outbox: &Outbox,
+    action: resend::Action,
     chosen: Option<&BTreeSet<ParkedId>>,
-    change: Change,
-) -> Result<BTreeSet<ParkedId>, AskError> {
-    let devices = &*delivery.devices;
-    let mut changed = BTreeSet::new();
-    for (partition, _) in partitions::all(&*delivery.cluster) {
-        if chosen.is_some_and(|chosen| chosen.iter().all(|id| id.partition != partition)) {
-            continue;
-        }
-        let scan = PARKED.scan(devices, partition, &key_prefix(endpoint));
-        let mut scan = scan.page_size(BULK_DOCUMENTS).retries(READ_RETRIES);
-        while let Some(page) = scan.next_page().await? {
-            let mut entries = with_ids(partition, page);
-            // A message in its sender's queue may not have been tried yet, so only its ID deletes it.
-            let is_spared = |parked: &Parked| parked.is_held && matches!(change, Change::Delete);
-            entries
-                .retain(|(id, entry)| chosen.map_or(!is_spared(&entry.value), |chosen| chosen.contains(id)));
-            let (ids, ops): (Vec<ParkedId>, Vec<BulkItem>) = entries
-                .into_iter()
-                .map(|(id, entry)| (id, change.operation(entry, devices.now_ms())))
-                .unzip();
-            if !ops.is_empty() {
-                let replies = devices.change(partition, Op::Bulk(Bulk { ops })).await?.replies;
-                changed.extend(
-                    ids.into_iter().zip(replies).filter(|(_, reply)| reply.error.is_none()).map(|(id, _)| id),
-                );
-            }
-        }
+) -> RestResult {
+    let outcome = letters_of(delivery, outbox).apply(action, chosen).await;
+    // Some partitions may have changed even after an error.
+    delivery.wake(outbox).await;
+    let Outcome { count, joined, not_found } = outcome?;
+    let not_found: Vec<String> = not_found.iter().map(ParkedId::to_string).collect();
+    let mut body = json!({ "count": count, "notFound": not_found });
+    if joined > 0 {
+        body["joined"] = joined.into();
     }
-    Ok(changed)
+    Ok(json_response(StatusCode::OK, &body))
 }

@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fleetline_access::Principal;
+use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::http::rest::{RestRequest, RestResult, json_response};
 use fleetline_hub::outbound;
 use fleetline_routes::setting::{BUILT_IN, BuiltIn, ROUTING, Routing, Source};
 use fleetline_routes::{FALLBACK_ROUTE, Rules};
+use fleetline_runtime::losses;
 use fleetline_types::utc::format_http_date;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::dead_letters::HIDDEN_REASON;
+use super::dead_letters::{HIDDEN_REASON, HIDDEN_TOPIC_REASON};
 use super::{CALL_TIMEOUT, time};
 use crate::active_endpoint::ActiveEndpoint;
 use crate::outbox::Outbox;
-use crate::owner_name::split_name;
+use crate::owner_name::{reader_id, split_name};
 use crate::progress::{PartitionReport, Report, RouteReport};
 use crate::service::{Delivery, REPORTS};
 
@@ -42,7 +43,7 @@ impl Reports {
         Reports { by_endpoint, missing_nodes }
     }
 
-    /// An endpoint's error can quote a message. So a policy that excludes twins gets no errors of the endpoints that get twins.
+    /// An endpoint's error can quote a message. So the errors of an endpoint that gets twins or topics need those actions.
     fn seen_by(mut self, delivery: &Delivery, caller: &Principal) -> Reports {
         let settings = delivery.devices.settings();
         let routing = settings.get(&ROUTING);
@@ -52,16 +53,23 @@ impl Reports {
                 .any(|route| matches!(route.source, Source::TwinChangeEvents | Source::DeviceLifecycleEvents))
                 || Rules::new(routing, name, "").is_ok_and(|rules| !rules.twin_paths().is_empty())
         };
-        for (_, report) in self
-            .by_endpoint
-            .iter_mut()
-            .filter(|(name, _)| caller.is_excluded_from("twins/read") && gets_twins(name))
-        {
+        let gets_topics = |name: &String| {
+            routing
+                .routes
+                .iter()
+                .any(|route| route.source == Source::Topics && route.endpoint_names.contains(name))
+        };
+        for (name, report) in &mut self.by_endpoint {
+            let hidden = if !caller.may(Action::ReadTwins, Resource::Hub) && gets_twins(name) {
+                HIDDEN_REASON
+            } else if !caller.may(Action::ListenMqtt, Resource::Hub) && gets_topics(name) {
+                HIDDEN_TOPIC_REASON
+            } else {
+                continue;
+            };
             let outages = report.partitions.values_mut().filter_map(|partition| partition.outage.as_mut());
             let errors = report.last_error.iter_mut().map(|(_, error)| error);
-            errors
-                .chain(outages.map(|outage| &mut outage.reason))
-                .for_each(|error| HIDDEN_REASON.clone_into(error));
+            errors.chain(outages.map(|outage| &mut outage.reason)).for_each(|error| hidden.clone_into(error));
         }
         self
     }
@@ -84,13 +92,13 @@ impl Reports {
 pub(super) async fn all(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let mut reports = Reports::collect(&delivery).await.seen_by(&delivery, &request.principal);
     let settings = delivery.devices.settings();
+    let losses = losses(&delivery).await;
     let routes = routes(settings.get(&ROUTING), &reports);
     let describe = |outbox: &Arc<Outbox>| {
         let report = reports.take(outbox.name());
-        let undelivered =
-            report.dropped + report.sum(|partition| partition.dead_letters + partition.retrying);
+        let undelivered = report.sum(|partition| partition.dead_letters + partition.retrying);
         let is_listed = undelivered > 0 || !delivery.has_only_dead_letters(outbox.name());
-        is_listed.then(|| summary(&delivery, outbox.name(), &report))
+        is_listed.then(|| summary(&delivery, outbox.name(), &report, losses.as_ref()))
     };
     let endpoints: Vec<Value> = delivery.outboxes().iter().filter_map(describe).collect();
     let body = json!({ "routes": routes, "endpoints": endpoints, "missingNodes": reports.missing_nodes });
@@ -129,7 +137,17 @@ fn age_ms(now_ms: u64, oldest_ms: Option<u64>) -> u64 {
     oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
 }
 
-fn summary(delivery: &Delivery, name: &str, report: &Report) -> Value {
+/// The unacknowledged losses by reader. `None` if their partition doesn't answer, which must not hide the rest of the status.
+async fn losses(delivery: &Delivery) -> Option<BTreeMap<String, u64>> {
+    tokio::time::timeout(CALL_TIMEOUT, losses::unacknowledged(&*delivery.devices)).await.ok()?.ok()
+}
+
+fn summary(
+    delivery: &Delivery,
+    name: &str,
+    report: &Report,
+    losses: Option<&BTreeMap<String, u64>>,
+) -> Value {
     let (kind, is_paused) = match (split_name(name), delivery.endpoint(name)) {
         (Some((kind, _)), _) => (kind, outbound::is_paused(&*delivery.cluster)),
         (None, Ok(endpoint)) => (endpoint.plan().kind(), endpoint.is_paused()),
@@ -139,7 +157,8 @@ fn summary(delivery: &Delivery, name: &str, report: &Report) -> Value {
     let now_ms = delivery.devices.now_ms();
     let (error_ms, error) =
         report.last_error.clone().filter(|_| !delivery.has_only_dead_letters(name)).unzip();
-    json!({
+    let lost = losses.map(|losses| losses.get(&reader_id(name).to_string()).copied().unwrap_or(0));
+    let mut summary = json!({
         "name": name,
         "kind": kind,
         "health": report.health(now_ms),
@@ -150,10 +169,9 @@ fn summary(delivery: &Delivery, name: &str, report: &Report) -> Value {
         "delivered": report.delivered,
         "deliveredBytes": report.delivered_bytes,
         "failures": report.failures,
-        "lost": report.lost,
+        "lost": lost,
         "late": report.late,
         "skipped": report.skipped,
-        "dropped": report.dropped,
         "backlog": report.sum(|partition| partition.backlog),
         "backlogAgeMs": age_ms(now_ms, report.oldest_ms()),
         "retrying": report.sum(|partition| partition.retrying),
@@ -162,7 +180,11 @@ fn summary(delivery: &Delivery, name: &str, report: &Report) -> Value {
         "lastErrorTime": time(error_ms),
         "lastSuccessTime": time(report.last_success_ms),
         "lastAttemptTime": time(report.last_attempt_ms()),
-    })
+    });
+    if kind == "bridge" {
+        summary["dropped"] = report.dropped.into();
+    }
+    summary
 }
 
 /// `GET /routing/endpoints/{name}`.
@@ -170,6 +192,7 @@ pub(super) async fn one(delivery: Arc<Delivery>, request: RestRequest) -> RestRe
     let outbox = delivery.named_outbox(request.params.get("name")).await?;
     let mut reports = Reports::collect(&delivery).await.seen_by(&delivery, &request.principal);
     let report = reports.take(outbox.name());
+    let losses = losses(&delivery).await;
     let now_ms = delivery.devices.now_ms();
     let describe = |(number, partition): (&u32, &PartitionReport)| {
         json!({
@@ -180,11 +203,13 @@ pub(super) async fn one(delivery: Arc<Delivery>, request: RestRequest) -> RestRe
             "backlogAgeMs": age_ms(now_ms, partition.oldest_ms),
             "retrying": partition.retrying,
             "deadLetters": partition.dead_letters,
+            "deadLetterBytes": partition.dead_letter_bytes,
+            "deadLetterBudget": partition.dead_letter_budget,
             "blocked": partition.is_blocked,
             "error": partition.outage.as_ref().map(|outage| &outage.reason),
         })
     };
-    let mut body = summary(&delivery, outbox.name(), &report);
+    let mut body = summary(&delivery, outbox.name(), &report, losses.as_ref());
     body["partitions"] = report.partitions.iter().map(describe).collect();
     body["missingNodes"] = json!(reports.missing_nodes);
     Ok(json_response(StatusCode::OK, &body))

@@ -27,6 +27,14 @@ pub(crate) const DOCUMENTS: &[(&str, &str)] = &[
         ),
     ),
     (
+        "route/parked/db/00000000000000000009-0000000",
+        concat!(
+            r#"{"offset":9,"index":0,"route":"r","scope":"route","key":"d","enqueuedMs":2,"parkedMs":3,"reason":"why","#,
+            r#""failedMs":4,"attempts":2,"retries":0,"nextAttemptMs":5,"generation":1,"resend":2,"output":null}"#,
+        ),
+    ),
+    ("route/resend/db/latest", r#"{"number":2,"total":1}"#),
+    (
         "route/backlog/db/00000000-0000-0000-0000-000000000001",
         r#"{"sender":"d","offset":7,"index":1,"end":12,"messages":3}"#,
     ),

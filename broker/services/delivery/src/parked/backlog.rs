@@ -16,7 +16,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::PartitionId;
+use fleetline_types::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use super::{ParkedId, key_prefix};
@@ -37,7 +37,7 @@ pub(crate) struct Backlog {
     /// The first record after the range.
     pub(super) end: u64,
     /// The sender's records in the range.
-    messages: u64,
+    pub(super) messages: u64,
     /// The latest record that it has taken and that deletes the retained message of the sender, which is a topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     deletion: Option<u64>,
@@ -53,6 +53,10 @@ impl Backlog {
         self.deletion.is_some_and(|deletion| deletion >= self.offset)
     }
 
+    fn starts_with(&self, part: &Range<ParkedId>) -> bool {
+        self.start(part.start.partition) == part.start && !part.is_empty()
+    }
+
     pub(super) fn start(&self, partition: PartitionId) -> ParkedId {
         ParkedId { partition, offset: self.offset, index: self.index }
     }
@@ -66,6 +70,29 @@ pub(crate) async fn stored_ranges(
 ) -> Result<BTreeMap<String, Range<u64>>, HubError> {
     let stored = BACKLOGS.scan(devices, partition, &key_prefix(owner)).all().await.map_err(hub_error)?;
     Ok(stored.into_iter().map(|entry| (entry.value.sender, entry.value.offset..entry.value.end)).collect())
+}
+
+/// The first record in the stored backlogs of each owner whose name starts with `prefix`, by the rest of that name. No quorum
+/// confirms the result.
+pub(crate) async fn first_offsets(
+    devices: &dyn DeviceHub,
+    prefix: &str,
+    partition: PartitionId,
+) -> Result<BTreeMap<String, Offset>, HubError> {
+    let mut first = BTreeMap::new();
+    let mut scan = BACKLOGS.scan(devices, partition, prefix).unconfirmed();
+    while let Some(page) = scan.next_page().await.map_err(hub_error)? {
+        for entry in page {
+            let Some((owner, _)) = entry.key.strip_prefix(prefix).and_then(|rest| rest.split_once('/'))
+            else {
+                continue;
+            };
+            let offset = Offset(entry.value.offset);
+            let known = first.entry(owner.to_owned()).or_insert(offset);
+            *known = offset.min(*known);
+        }
+    }
+    Ok(first)
 }
 
 /// Converts the offsets in a document after a restore.
@@ -116,6 +143,10 @@ impl Backlogs {
 
     pub(super) fn messages(&self) -> u64 {
         self.messages
+    }
+
+    pub(super) fn start_of(&self, sender: &str, partition: PartitionId) -> Option<ParkedId> {
+        self.by_sender.get(sender).map(|backlog| backlog.start(partition))
     }
 
     /// Whether the sender has a backlog that starts at this output or earlier.
@@ -169,11 +200,22 @@ impl Backlogs {
         }
     }
 
+    /// What [`Backlogs::remove`] would return.
+    pub(super) fn missing(&self, sender: &str, part: Range<ParkedId>, messages: u64) -> u64 {
+        let backlog = self.by_sender.get(sender).filter(|backlog| backlog.starts_with(&part));
+        backlog.map_or(0, |backlog| {
+            backlog
+                .messages
+                .saturating_sub(messages)
+                .saturating_sub(backlog.end.saturating_sub(part.end.offset))
+        })
+    }
+
     /// Removes the outputs in `part`, among which `messages` records were found. Returns the number of messages that have turned
     /// out to be gone from the log.
     pub(super) fn remove(&mut self, sender: &str, part: Range<ParkedId>, messages: u64) -> u64 {
         let Some(backlog) = self.by_sender.get_mut(sender) else { return 0 };
-        if backlog.start(part.start.partition) != part.start || part.is_empty() {
+        if !backlog.starts_with(&part) {
             return 0;
         }
         backlog.offset = part.end.offset;
@@ -188,6 +230,15 @@ impl Backlogs {
             self.unsaved.insert(sender.to_owned());
         }
         lost
+    }
+
+    /// Stops expecting messages that are known to be gone from the log.
+    pub(super) fn forget_lost(&mut self, sender: &str, lost: u64) {
+        let Some(backlog) = self.by_sender.get_mut(sender) else { return };
+        let lost = lost.min(backlog.messages);
+        backlog.messages -= lost;
+        self.messages -= lost;
+        self.unsaved.insert(sender.to_owned());
     }
 
     pub(super) fn unsaved(&self) -> Vec<Backlog> {
@@ -235,6 +286,7 @@ mod tests {
         assert_eq!([id(5, 0), id(5, 1), id(20, 0)].map(|id| backlogs.covers("d", id)), [false, true, true]);
 
         let written = backlogs.unsaved();
+        assert_eq!(backlogs.missing("d", id(5, 1)..id(10, 0), 1), 2);
         assert_eq!(backlogs.remove("d", id(5, 1)..id(10, 0), 1), 2);
         backlogs.saved(&written[0]);
         assert!(backlogs.covers("d", id(10, 0)));

@@ -1,9 +1,6 @@
-//! [`Index`], what a leader knows about the parked messages of one owner: the queue of each sender, and the quotas.
+//! [`Index`], what a leader knows about the parked messages of one owner: the queue of each sender, and the use of the budget.
 //!
-//! Quotas count weights. A message weighs 1, and 1 more for each full 4 KiB that its document holds.
-//!
-//! Invariant: a waiting message is never dropped, and a dead letter only while the destination accepts other messages, or if
-//! its owner can't wait for room.
+//! Invariant: nothing is dropped or evicted. A message without room stays in the log, and so do its sender's later messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,21 +10,21 @@ use fleetline_routes::Output;
 use fleetline_types::PartitionId;
 
 use super::backlog::Backlogs;
-use super::{DOCUMENT_BYTES_MAX, KEEP_MS, Parked, ParkedId};
+use super::letters::{COUNTED_BYTES_MIN, Letter, Letters, sender_hash};
+use super::{Parked, ParkedId};
 use crate::failure::Failure;
 
-/// The quota of a sender for its dead letters.
-const SENDER_QUOTA: usize = 1000;
-/// When all senders together have this much, each sender has only the reduced quota. That keeps room for further senders.
-const SHARED_QUOTA: usize = 50_000;
-const REDUCED_QUOTA: usize = 10;
-/// The limit of all senders together.
-pub(crate) const PARKED_MAX: usize = 200_000;
-/// From this total on, only a sender below the reduced quota gets room for a waiting message.
-const LONG_QUEUES_MAX: usize = 150_000;
-/// The quota of a sender for its queue.
-const QUEUE_QUOTA: usize = 10_000;
-const WEIGHT_BYTES: usize = 4 << 10;
+/// The most held messages that are copied from the log, for one sender and for all senders. A sender's first message is always copied.
+const QUEUE_MAX: usize = 10_000;
+const COPIES_MAX: usize = 50_000;
+/// With this many held messages, no further sender is held.
+const HELD_MAX: usize = 2 * COPIES_MAX;
+/// The most resent messages that are in queues. The later ones follow when half of these have left.
+const RESENT_MAX: usize = 10_000;
+/// With more senders than this, those without a queue end their probation early.
+const SENDERS_MAX: usize = 10_000;
+/// A job counts a message as 1, and 1 more for each full 4 KiB.
+const WEIGHT_BYTES: u32 = 4 << 10;
 /// A sender stays apart from the others until this many of its consecutive messages were delivered.
 const PROBATION_MESSAGES: usize = 20;
 
@@ -40,35 +37,27 @@ pub(super) enum State {
     Dead,
 }
 
-/// Whether there is room for one more message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Room {
-    Free,
-    /// The quota is full, and the destination accepts other messages.
-    Drop,
-    /// The quota is full, and the message must stay where it is.
-    Full,
-}
-
 /// One parked message.
 pub(super) struct Slot {
     sender: Arc<str>,
     state: State,
-    weight: usize,
+    /// What it counts toward the budget.
+    bytes: u32,
     parked_ms: u64,
-    failed_ms: u64,
     due_ms: u64,
     retries: usize,
     /// False while its document is being written.
     is_stored: bool,
+    precedes_replay: bool,
 }
 
-fn weight(output: &Output) -> usize {
-    1 + output.size().min(DOCUMENT_BYTES_MAX) / WEIGHT_BYTES
+fn counted_bytes(bytes: usize) -> u32 {
+    (bytes as u64).clamp(COUNTED_BYTES_MIN, u32::MAX.into()) as u32
 }
 
 impl Slot {
-    pub(super) fn stored(parked: &Parked) -> Slot {
+    /// `bytes` is the size of its document, and `generation` is that of its owner.
+    pub(super) fn stored<O>(parked: &Parked<O>, bytes: usize, generation: u64) -> Slot {
         Slot {
             sender: parked.key.as_str().into(),
             state: match parked.next_attempt_ms {
@@ -76,12 +65,12 @@ impl Slot {
                 Some(_) if parked.is_held => State::Held,
                 Some(_) => State::Resent,
             },
-            weight: parked.output.as_ref().map_or(1, weight),
+            bytes: counted_bytes(bytes),
             parked_ms: parked.parked_ms,
-            failed_ms: parked.failed_ms,
             due_ms: parked.next_attempt_ms.unwrap_or(u64::MAX),
             retries: parked.retries,
             is_stored: true,
+            precedes_replay: parked.precedes(generation),
         }
     }
 
@@ -89,12 +78,22 @@ impl Slot {
         Slot {
             sender: sender.into(),
             state,
-            weight: weight(output),
+            bytes: counted_bytes(output.size()),
             parked_ms: now_ms,
-            failed_ms: now_ms,
             due_ms: now_ms,
             retries: 0,
             is_stored: false,
+            precedes_replay: false,
+        }
+    }
+
+    fn letter(&self) -> Letter {
+        Letter {
+            sender_hash: sender_hash(&self.sender),
+            bytes: self.bytes,
+            is_waiting: self.state == State::Resent,
+            is_stored: self.is_stored,
+            precedes_replay: self.precedes_replay,
         }
     }
 }
@@ -103,10 +102,6 @@ impl Slot {
 struct Sender {
     held: BTreeSet<ParkedId>,
     resent: BTreeSet<ParkedId>,
-    held_weight: usize,
-    /// Resent dead letters are included.
-    dead_weight: usize,
-    last_dead_ms: u64,
     /// The latest held message that was tried before its turn, and the latest that was delivered in this way.
     tried: ParkedId,
     overtaken_until: ParkedId,
@@ -116,6 +111,12 @@ struct Sender {
     cause: Option<Failure>,
     /// Whether its waiting messages are delivered so slowly that retention could overtake them.
     is_slow: bool,
+}
+
+impl Sender {
+    fn has_queue(&self) -> bool {
+        !self.held.is_empty() || !self.resent.is_empty()
+    }
 }
 
 /// The held or the resent messages of a sender.
@@ -147,17 +148,23 @@ pub(crate) struct Cursor {
 
 #[derive(Default)]
 pub(crate) struct Index {
+    /// The messages in the queues of senders.
     slots: BTreeMap<ParkedId, Slot>,
     senders: BTreeMap<Arc<str>, Sender>,
     held: BTreeSet<ParkedId>,
-    dead: usize,
-    weight: usize,
+    held_bytes: u64,
+    /// All messages that aren't held.
+    pub(super) letters: Letters,
+    /// The resent messages from this one on may be missing from the queues.
+    unqueued_from: Option<ParkedId>,
+    /// The budget in bytes.
+    pub(super) budget: u64,
     pub(super) backlogs: Backlogs,
 }
 
 impl Index {
     pub(crate) fn is_empty(&self) -> bool {
-        self.senders.is_empty() && self.backlogs.is_empty()
+        self.senders.is_empty() && self.letters.is_empty() && self.backlogs.is_empty()
     }
 
     pub(crate) fn has_backlog(&self, sender: &str) -> bool {
@@ -169,54 +176,63 @@ impl Index {
         let is_apart =
             self.senders.get(sender).is_some_and(|known| known.probation.is_some() || !known.held.is_empty());
         !self.has_backlog(sender)
-            && self.room_for_held(sender) == Room::Free
+            && self.has_room_for_held(sender)
             && (!is_apart || self.needs_copies(sender))
     }
 
     /// The number of waiting messages, the number of dead letters, and since when the first held message waits.
     pub(super) fn counts(&self) -> (usize, usize, Option<u64>) {
         let first = self.held.first().and_then(|id| self.slots.get(id));
-        (
-            self.slots.len() - self.dead + self.backlogs.messages() as usize,
-            self.dead,
-            first.map(|slot| slot.parked_ms),
-        )
+        let (resent, dead) = self.letters.counts();
+        (self.held.len() + resent + self.backlogs.messages() as usize, dead, first.map(|slot| slot.parked_ms))
     }
 
     /// Replaces or removes a message.
     pub(super) fn set(&mut self, id: ParkedId, slot: Option<Slot>) {
         if let Some(old) = self.slots.remove(&id) {
-            self.weight -= old.weight;
-            self.dead -= usize::from(old.state == State::Dead);
-            self.held.remove(&id);
-            let sender = self.senders.entry(old.sender).or_default();
-            sender.resent.remove(&id);
-            if sender.held.remove(&id) {
-                sender.held_weight -= old.weight;
-            } else {
-                sender.dead_weight -= old.weight;
+            if self.held.remove(&id) {
+                self.held_bytes -= u64::from(old.bytes);
             }
+            let sender = self.senders.entry(old.sender).or_default();
+            sender.held.remove(&id);
+            sender.resent.remove(&id);
         }
+        self.letters.set(id, slot.as_ref().filter(|slot| slot.state != State::Held).map(Slot::letter));
         let Some(slot) = slot else { return };
-        self.weight += slot.weight;
-        let sender = self.senders.entry(slot.sender.clone()).or_default();
         match slot.state {
             State::Held => {
                 self.held.insert(id);
-                sender.held.insert(id);
-                sender.held_weight += slot.weight;
+                self.held_bytes += u64::from(slot.bytes);
+                self.senders.entry(slot.sender.clone()).or_default().held.insert(id);
             }
-            State::Resent => {
-                sender.resent.insert(id);
-                sender.dead_weight += slot.weight;
+            State::Resent
+                if self.queued_resent() < RESENT_MAX && self.unqueued_from.is_none_or(|from| id < from) =>
+            {
+                self.senders.entry(slot.sender.clone()).or_default().resent.insert(id);
             }
-            State::Dead => {
-                self.dead += 1;
-                sender.dead_weight += slot.weight;
-                sender.last_dead_ms = sender.last_dead_ms.max(slot.failed_ms);
-            }
+            State::Resent => return self.note_unqueued(id),
+            State::Dead => return,
         }
         self.slots.insert(id, slot);
+    }
+
+    fn queued_resent(&self) -> usize {
+        self.slots.len() - self.held.len()
+    }
+
+    /// Records that resent messages from this one on may be missing from the queues.
+    pub(super) fn note_unqueued(&mut self, id: ParkedId) {
+        self.unqueued_from = Some(self.unqueued_from.map_or(id, |from| from.min(id)));
+    }
+
+    pub(super) fn has_unqueued(&self) -> bool {
+        self.unqueued_from.is_some()
+    }
+
+    /// If the queues have room for resent messages that they lack: the first of those. The caller must read the documents again.
+    pub(super) fn take_unqueued(&mut self) -> Option<ParkedId> {
+        let has_room = self.queued_resent() <= RESENT_MAX / 2;
+        self.unqueued_from.take_if(|_| has_room)
     }
 
     /// Replaces all messages in a range.
@@ -225,14 +241,17 @@ impl Index {
         range: (Bound<ParkedId>, Bound<ParkedId>),
         slots: Vec<(ParkedId, Slot)>,
     ) {
-        let known: Vec<ParkedId> = self.slots.range(range).map(|(id, _)| *id).collect();
+        let known: Vec<ParkedId> = self.held.range(range).copied().chain(self.letters.ids(range)).collect();
         known.into_iter().for_each(|id| self.set(id, None));
         slots.into_iter().for_each(|(id, slot)| self.set(id, Some(slot)));
     }
 
-    /// Forgets the senders without messages.
+    /// Forgets the senders without a queue, unless they are on probation after a dead letter.
     pub(super) fn prune(&mut self) {
-        self.senders.retain(|_, sender| sender.held_weight + sender.dead_weight > 0);
+        let (letters, has_room) = (&self.letters, self.senders.len() <= SENDERS_MAX);
+        self.senders.retain(|name, sender| {
+            sender.has_queue() || (has_room && sender.probation.is_some() && letters.has_sender(name))
+        });
     }
 
     /// Makes the first message of each queue due.
@@ -244,11 +263,6 @@ impl Index {
                 slot.due_ms = 0;
             }
         }
-    }
-
-    pub(crate) fn expired(&self, now_ms: u64) -> Vec<ParkedId> {
-        let is_expired = |slot: &Slot| slot.state == State::Dead && slot.failed_ms + KEEP_MS <= now_ms;
-        self.slots.iter().filter(|(_, slot)| is_expired(slot)).map(|(id, _)| *id).collect()
     }
 
     /// Keeps a sender's messages from this message on apart from those of other senders.
@@ -295,8 +309,7 @@ impl Index {
 
     /// Whether a sender has a waiting message or a dead letter.
     pub(crate) fn has_any(&self, sender: &str) -> bool {
-        self.senders.get(sender).is_some_and(|sender| sender.held_weight + sender.dead_weight > 0)
-            || self.backlogs.has(sender)
+        self.has_held(sender) || self.letters.has_sender(sender)
     }
 
     /// Whether any sender has messages that wait for their first delivery.
@@ -337,41 +350,30 @@ impl Index {
         self.senders.get(sender).is_some_and(|sender| id < sender.overtaken_until)
     }
 
-    fn quota(&self) -> usize {
-        if self.weight < SHARED_QUOTA { SENDER_QUOTA } else { REDUCED_QUOTA }
-    }
-
     pub(super) fn contains(&self, id: ParkedId) -> bool {
-        self.slots.contains_key(&id)
+        self.slots.contains_key(&id) || self.letters.get(id).is_some()
     }
 
     pub(crate) fn has_stored(&self, id: ParkedId) -> bool {
         self.slots.get(&id).is_some_and(|slot| slot.is_stored)
+            || self.letters.get(id).is_some_and(|letter| letter.is_stored)
     }
 
-    /// The room for one more dead letter. `accepted_ms` is when the destination last accepted a message, if that was recently.
-    pub(super) fn room_for_dead(&self, sender: &str, accepted_ms: Option<u64>) -> Room {
-        let (weight, last_ms) =
-            self.senders.get(sender).map_or((0, 0), |sender| (sender.dead_weight, sender.last_dead_ms));
-        if weight < self.quota() && self.weight < PARKED_MAX {
-            Room::Free
-        } else if accepted_ms.is_some_and(|accepted_ms| accepted_ms > last_ms) {
-            Room::Drop
-        } else {
-            Room::Full
-        }
+    /// Whether there is room for one more dead letter. The last letter can exceed the budget, so a letter of any size fits.
+    pub(crate) fn has_room_for_dead(&self) -> bool {
+        self.letters.bytes() < self.budget
     }
 
-    /// Whether there is room for one more dead letter, if a single sender may use up the shared quota.
-    pub(super) fn has_shared_room(&self, sender: &str) -> bool {
-        self.weight < SHARED_QUOTA || self.room_for_dead(sender, None) == Room::Free
+    /// Whether one more held message can be copied from the log. Copies never keep a dead letter from being stored.
+    pub(super) fn has_room_for_held(&self, sender: &str) -> bool {
+        self.senders.get(sender).is_none_or(|sender| sender.held.len() < QUEUE_MAX)
+            && self.held.len() < COPIES_MAX
+            && self.letters.bytes() + self.held_bytes < self.budget
     }
 
-    /// The room for one more held message. A message without room stays in the log.
-    pub(super) fn room_for_held(&self, sender: &str) -> Room {
-        let weight = self.senders.get(sender).map_or(0, |sender| sender.held_weight);
-        let shared_max = if weight < REDUCED_QUOTA { PARKED_MAX } else { LONG_QUEUES_MAX };
-        if weight < QUEUE_QUOTA && self.weight < shared_max { Room::Free } else { Room::Full }
+    /// Makes the sender's backlog include an output. Returns false if too many senders wait already.
+    pub(super) fn defer(&mut self, sender: &str, id: ParkedId) -> bool {
+        (self.held.len() < HELD_MAX || self.has_held(sender)) && self.backlogs.add(sender, id)
     }
 
     /// The backlogs that can be served, and have records before `passed`. A backlog is sent when its sender's queue is empty. It
@@ -386,11 +388,32 @@ impl Index {
             // A failover or a replay can leave documents inside a backlog. Only copying merges the two.
             let overlaps = held.and_then(BTreeSet::last).is_some_and(|last| *last >= start);
             let needs_copies = all_fail || overlaps || self.needs_copies(sender);
-            if start.offset < end && (is_next || (needs_copies && self.room_for_held(sender) == Room::Free)) {
+            if start.offset < end && (is_next || (needs_copies && self.has_room_for_held(sender))) {
                 found.push(Cursor { sender: sender.to_owned(), start, end, needs_copies });
             }
         }
         found
+    }
+
+    /// The backlogs that wait behind a failing message and can't be copied, each with the number of its messages.
+    pub(crate) fn stalled(&self, partition: PartitionId) -> Vec<(Cursor, u64)> {
+        let mut found = Vec::new();
+        for backlog in self.backlogs.all().filter(|backlog| self.is_stalled(&backlog.sender)) {
+            let (sender, start) = (backlog.sender.clone(), backlog.start(partition));
+            found.push((Cursor { sender, start, end: backlog.end, needs_copies: true }, backlog.messages));
+        }
+        found
+    }
+
+    fn is_stalled(&self, sender: &str) -> bool {
+        let first = self.senders.get(sender).and_then(|sender| self.slots.get(sender.held.first()?));
+        first.is_some_and(|slot| slot.retries > 0) && !self.has_room_for_held(sender)
+    }
+
+    /// Whether a backlog from [`Index::stalled`] still waits at the same place.
+    pub(super) fn is_still_stalled(&self, cursor: &Cursor) -> bool {
+        self.is_stalled(&cursor.sender)
+            && self.backlogs.start_of(&cursor.sender, cursor.start.partition) == Some(cursor.start)
     }
 
     /// The first messages of a queue that can be sent. Held messages must be before the offset `passed`, and before
@@ -432,7 +455,7 @@ impl Index {
         let (mut ids, mut weight) = (Vec::new(), 0);
         for (id, slot) in self.ready(sender, queue.is_held, passed) {
             ids.push(id);
-            weight += slot.weight;
+            weight += 1 + (slot.bytes / WEIGHT_BYTES) as usize;
             if weight >= weight_max || slot.retries > 0 {
                 break;
             }
@@ -449,33 +472,57 @@ mod tests {
     fn fill(index: &mut Index, sender: &str, state: State, count: usize) {
         let message = output(0, sender, "{}");
         for _ in 0..count {
-            let id = ParkedId { offset: index.slots.len() as u64, ..ParkedId::default() };
+            let (waiting, dead, _) = index.counts();
+            let id = ParkedId { offset: (waiting + dead) as u64, ..ParkedId::default() };
             index.set(id, Some(Slot::reserved(sender, &message, state, 5)));
         }
     }
 
-    #[test]
-    fn a_full_quota_drops_only_while_other_messages_are_accepted() {
-        let mut index = Index::default();
-        fill(&mut index, "odd", State::Dead, SENDER_QUOTA);
-        let rooms = [None, Some(5), Some(6)].map(|accepted_ms| index.room_for_dead("odd", accepted_ms));
-        assert_eq!(rooms, [Room::Full, Room::Full, Room::Drop]);
-        assert_eq!(index.room_for_dead("other", None), Room::Free);
+    fn with_budget(letters: u64) -> Index {
+        Index { budget: letters * COUNTED_BYTES_MIN, ..Index::default() }
     }
 
     #[test]
-    fn a_full_queue_drops_nothing() {
-        let mut index = Index::default();
-        fill(&mut index, "small", State::Held, 200);
-        fill(&mut index, "big", State::Held, QUEUE_QUOTA);
-        assert_eq!(["big", "small"].map(|sender| index.room_for_held(sender)), [Room::Full, Room::Free]);
-        fill(&mut index, "others", State::Held, LONG_QUEUES_MAX - QUEUE_QUOTA);
-        assert_eq!(["small", "new"].map(|sender| index.room_for_held(sender)), [Room::Full, Room::Free]);
+    fn copies_use_only_the_part_of_the_budget_that_dead_letters_leave() {
+        let mut index = with_budget(10);
+        fill(&mut index, "odd", State::Dead, 4);
+        fill(&mut index, "slow", State::Held, 5);
+        assert_eq!((index.has_room_for_held("new"), index.has_room_for_dead()), (true, true));
+        fill(&mut index, "slow", State::Held, 1);
+        assert_eq!((index.has_room_for_held("new"), index.has_room_for_dead()), (false, true));
+        fill(&mut index, "odd", State::Resent, 6);
+        assert!(!index.has_room_for_dead());
+        index.set(ParkedId::default(), None);
+        assert!(index.has_room_for_dead());
+    }
+
+    #[test]
+    fn a_long_queue_leaves_room_for_other_queues() {
+        let mut index = with_budget(100_000);
+        fill(&mut index, "big", State::Held, QUEUE_MAX);
+        assert_eq!(["big", "new"].map(|sender| index.has_room_for_held(sender)), [false, true]);
+    }
+
+    #[test]
+    fn dead_letters_have_no_queue_and_resent_letters_enter_theirs_in_order() {
+        let (mut index, id) = (with_budget(100_000), |offset| ParkedId { offset, ..ParkedId::default() });
+        fill(&mut index, "dead", State::Dead, 5);
+        assert!(index.slots.is_empty() && index.senders.is_empty() && index.has_any("dead"));
+        fill(&mut index, "resent", State::Resent, RESENT_MAX + 3);
+        assert_eq!((index.slots.len(), index.counts().0), (RESENT_MAX, RESENT_MAX + 3));
+        assert_eq!(index.take_unqueued(), None);
+
+        (0..5 + RESENT_MAX as u64 / 2).for_each(|offset| index.set(id(offset), None));
+        let later = Slot::reserved("resent", &output(0, "resent", "{}"), State::Resent, 5);
+        index.set(id(1_000_000), Some(later));
+        assert_eq!(index.slots.len(), RESENT_MAX / 2, "it doesn't overtake the missing letters");
+        assert_eq!(index.take_unqueued(), Some(id(5 + RESENT_MAX as u64)));
+        assert!(!index.has_any("dead"));
     }
 
     #[test]
     fn a_cursor_is_sent_after_its_queue_and_copied_while_its_sender_fails() {
-        let (mut index, id) = (Index::default(), |offset| ParkedId { offset, ..ParkedId::default() });
+        let (mut index, id) = (with_budget(10), |offset| ParkedId { offset, ..ParkedId::default() });
         let served = |index: &Index, passed, all_fail| {
             index.cursors(PartitionId(0), passed, all_fail).first().map(|cursor| cursor.needs_copies)
         };
@@ -484,29 +531,10 @@ mod tests {
         assert_eq!(served(&index, 6, true), Some(true));
 
         let mut first = Parked::held(&output(4, "d", "{}"), 0);
-        index.set(id(4), Some(Slot::stored(&first)));
+        index.set(id(4), Some(Slot::stored(&first, 0, 0)));
         assert_eq!(served(&index, 6, false), None);
         first.retry(&Failure::endpoint("404"), 0);
-        index.set(id(4), Some(Slot::stored(&first)));
+        index.set(id(4), Some(Slot::stored(&first, 0, 0)));
         assert_eq!(served(&index, 6, false), Some(true));
-    }
-
-    #[test]
-    fn many_senders_leave_room_for_one_more() {
-        let mut index = Index::default();
-        for number in 0..SHARED_QUOTA / 500 {
-            fill(&mut index, &format!("odd{number}"), State::Dead, 500);
-        }
-        assert_eq!(index.room_for_dead("odd0", Some(6)), Room::Drop);
-        assert_eq!([index.room_for_dead("new", None), index.room_for_held("new")], [Room::Free; 2]);
-    }
-
-    #[test]
-    fn one_sender_can_use_up_the_shared_quota_and_other_senders_keep_their_room() {
-        let mut index = Index::default();
-        fill(&mut index, "gateway", State::Dead, SHARED_QUOTA - 1);
-        assert!(index.has_shared_room("gateway"));
-        fill(&mut index, "gateway", State::Dead, 1);
-        assert!(!index.has_shared_room("gateway") && index.has_shared_room("meter"));
     }
 }

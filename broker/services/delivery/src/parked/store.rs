@@ -8,33 +8,41 @@
 //!    that has timed out therefore can't take effect after a later insertion.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use fleetline_devices::level_limits::{DOCUMENT_BYTES_MAX, UNDELIVERED_BYTES_MAX};
 use fleetline_devices::{Condition, GuardedBulk, Op, PutDocument};
+use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::grid::guid_of;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Origin, Output, Position};
 use fleetline_runtime::documents::{Versioned, hub_error};
+use fleetline_runtime::losses;
 use fleetline_runtime::open_calls::CallGate;
 use fleetline_topics::message::is_retained;
-use fleetline_types::{Offset, PartitionId, Term, mutant};
+use fleetline_types::{Feature, Offset, PartitionId, Term, mutant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock};
 
 use super::backlog::BACKLOGS;
-use super::index::{Cursor, Index, Room, Slot, State};
+use super::index::{Cursor, Index, Slot, State};
+use super::letters::budget;
 use super::recent_senders::RecentSenders;
+use super::settlement::Replayed;
 use super::slow_calls::SlowCalls;
-use super::{CLAIMS, PARKED, Parked, ParkedId, key_prefix, sender_of};
+use super::{CLAIMS, CODEC, Outline, PARKED, Parked, ParkedId, decode, key_prefix, sender_of};
 use crate::failure::{Failure, Unfit};
+use crate::owner_name::reader_id;
 use crate::progress::PartitionProgress;
 
-/// The most documents and bytes that one log entry changes.
+/// The most documents and bytes that one log entry changes. A larger document has an entry of its own.
 pub(super) const BULK_DOCUMENTS: usize = 200;
 const BULK_BYTES: usize = 1 << 20;
+/// A new document leaves this much room for a longer reason.
+const SPARE_BYTES: usize = 4 << 10;
 
 /// The handling of an output that isn't sent with those of other senders.
 pub(crate) enum Verdict {
@@ -45,7 +53,6 @@ pub(crate) enum Verdict {
     /// It becomes a dead letter with this reason.
     Dead(String),
     Skip,
-    Drop,
 }
 
 impl From<Unfit> for Verdict {
@@ -68,14 +75,6 @@ pub(crate) struct Sorted {
     pub(crate) blocked: Vec<Output>,
 }
 
-/// The handling of a dead letter that has no room and wouldn't be dropped.
-#[derive(Clone, Copy)]
-pub(crate) enum WhenFull {
-    Stop,
-    Drop,
-    Store,
-}
-
 /// The replacement or deletion of a document that had this version.
 pub(crate) struct Change {
     pub(crate) id: ParkedId,
@@ -94,6 +93,9 @@ struct Claim {
 
 /// The parked messages of one owner in one partition.
 pub(crate) struct Parking {
+    pub(crate) cluster: Arc<dyn Cluster>,
+    /// The generation of an endpoint, or 0 for an owner that can't be replayed.
+    pub(super) generation: u64,
     pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) progress: Arc<PartitionProgress>,
     pub(crate) index: Mutex<Index>,
@@ -105,6 +107,11 @@ pub(crate) struct Parking {
     pub(crate) changed: Notify,
     /// Signals the follower that there may be room again.
     pub(crate) room: Notify,
+    /// Signals the scheduler that letters may be settled, or may be missing from the queues.
+    pub(crate) chores: Notify,
+    pub(super) replayed: Mutex<Replayed>,
+    /// Whether a document without its output has been read or written.
+    pub(crate) lacks_outputs: AtomicBool,
     /// Keeps the writes of backlogs in order.
     saving: tokio::sync::Mutex<()>,
     /// It is locked before `writers`.
@@ -119,15 +126,23 @@ pub(crate) struct Parking {
 impl Parking {
     /// Call [`Parking::load`] before anything is parked.
     pub(crate) fn new(
-        devices: Arc<dyn DeviceHub>,
+        cluster: Arc<dyn Cluster>,
         progress: Arc<PartitionProgress>,
+        generation: u64,
         calls: CallGate,
     ) -> Arc<Parking> {
+        let mut index = Index::default();
+        index.budget = budget(&*cluster, progress.partition);
         Arc::new(Parking {
             calls,
-            devices,
+            devices: cluster.devices(),
+            cluster,
+            generation,
             progress,
-            index: Mutex::default(),
+            index: Mutex::new(index),
+            chores: Notify::new(),
+            replayed: Mutex::default(),
+            lacks_outputs: AtomicBool::new(false),
             changed: Notify::new(),
             room: Notify::new(),
             slow_calls: SlowCalls::default(),
@@ -140,7 +155,7 @@ impl Parking {
         })
     }
 
-    fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.progress.endpoint.name
     }
 
@@ -176,52 +191,107 @@ impl Parking {
                 .map_err(hub_error)?;
             self.index.lock().backlogs.load(stored.into_iter().map(|entry| entry.value));
         }
-        let mut scan = PARKED.scan(&*self.devices, partition, &key_prefix(self.name()));
-        let mut start = Bound::Unbounded;
+        self.read_documents(None).await?;
+        self.index.lock().prune();
+        self.update_budget();
+        self.publish();
+        self.room.notify_one();
+        self.chores.notify_one();
+        Ok(())
+    }
+
+    /// Reads all documents into the index, or those from `from` on until the queues of resent messages are full.
+    async fn read_documents(&self, from: Option<ParkedId>) -> Result<(), HubError> {
+        let partition = self.progress.partition;
+        let mut scan = PARKED.raw().scan(&*self.devices, partition, &key_prefix(self.name()));
+        if let Some(from) = from {
+            scan = scan.starting_at(&from.key(self.name()));
+        }
+        let mut start = from.map_or(Bound::Unbounded, Bound::Included);
         loop {
             let _alone = self.writers.write().await;
             let Some(page) = scan.next_page().await.map_err(hub_error)? else {
                 self.index.lock().set_range((start, Bound::Unbounded), Vec::new());
-                break;
+                return Ok(());
             };
-            let slots: Vec<(ParkedId, Slot)> = page
-                .iter()
-                .filter_map(|entry| {
-                    Some((ParkedId::of_key(partition, &entry.key)?, Slot::stored(&entry.value)))
-                })
-                .collect();
-            if let Some(last) = slots.last().map(|(id, _)| *id) {
-                self.index.lock().set_range((start, Bound::Included(last)), slots);
-                start = Bound::Excluded(last);
+            let mut slots = Vec::with_capacity(page.len());
+            for entry in page {
+                let Some(id) = ParkedId::of_key(partition, &entry.key) else { continue };
+                let parked: Outline = decode(&entry.key, &entry.value)?;
+                slots.push((id, self.slot(&parked, entry.value.len())));
             }
+            let Some(last) = slots.last().map(|(id, _)| *id) else { continue };
+            let mut index = self.index.lock();
+            index.set_range((start, Bound::Included(last)), slots);
+            if from.is_some() && index.has_unqueued() {
+                index.note_unqueued(last);
+                return Ok(());
+            }
+            start = Bound::Excluded(last);
         }
-        self.index.lock().prune();
-        self.publish();
-        self.room.notify_one();
-        Ok(())
     }
 
-    /// Reads the documents again, and deletes the expired dead letters.
-    pub(crate) async fn maintain(&self, ends_pauses: bool) -> Result<(), HubError> {
+    /// Puts further resent messages into the queues, if those have room.
+    pub(crate) async fn refill_queues(&self) -> Result<(), HubError> {
+        let Some(from) = self.index.lock().take_unqueued() else { return Ok(()) };
+        let outcome = self.read_documents(Some(from)).await;
+        if outcome.is_err() {
+            self.index.lock().note_unqueued(from);
+        }
+        self.publish();
+        outcome
+    }
+
+    /// Forgets the overdue calls that no message waits for, and follows a change of the retention size.
+    pub(crate) fn maintain(&self) {
         let next = self.progress.report.lock().next.unwrap_or(0);
         self.slow_calls.prune(|offset, sender| offset >= next || self.index.lock().has_any(sender));
-        if self.index.lock().is_empty() {
-            return Ok(());
+        self.index.lock().prune();
+        self.update_budget();
+        self.report();
+    }
+
+    fn update_budget(&self) {
+        let budget = budget(&*self.cluster, self.progress.partition);
+        self.index.lock().budget = budget;
+    }
+
+    fn slot<O>(&self, parked: &Parked<O>, bytes: usize) -> Slot {
+        self.lacks_outputs.fetch_or(parked.output.is_none(), Ordering::Relaxed);
+        Slot::stored(parked, bytes, self.generation)
+    }
+
+    /// The write of a document, and its entry in the index.
+    fn write(&self, id: ParkedId, condition: Condition, parked: &mut Parked) -> (PutDocument, Slot) {
+        parked.generation = Some(self.generation).filter(|generation| *generation != 0);
+        let write = PARKED.operation(&id.key(self.name()), condition, Some(parked));
+        let slot = self.slot(parked, write.value.len());
+        (write, slot)
+    }
+
+    /// The size up to which a document gets its output.
+    fn document_bytes_max(&self) -> usize {
+        let is_whole = self.devices.supports(Feature::WholeDeadLetters);
+        (if is_whole { UNDELIVERED_BYTES_MAX } else { DOCUMENT_BYTES_MAX }) - SPARE_BYTES
+    }
+
+    /// Whether a document isn't too large.
+    pub(crate) fn fits(&self, parked: &Parked) -> bool {
+        CODEC.encode(parked).len() <= self.document_bytes_max()
+    }
+
+    fn write_new(&self, id: ParkedId, mut parked: Parked) -> (PutDocument, Slot) {
+        let whole = self.write(id, Condition::upsert(), &mut parked);
+        if whole.0.value.len() <= self.document_bytes_max() {
+            return whole;
         }
-        self.load().await?;
-        if ends_pauses {
-            self.index.lock().end_pauses();
-        }
-        let now_ms = self.devices.now_ms();
-        let expired = self.index.lock().expired(now_ms);
-        for id in expired {
-            let Versioned { version, value } = self.get(id).await?;
-            if value.and_then(|parked| parked.expiry_ms()).is_some_and(|expiry_ms| expiry_ms <= now_ms) {
-                self.change(vec![Change { id, version, parked: None }]).await?;
-                tracing::info!(endpoint = self.name(), %id, "a dead letter has expired");
-            }
-        }
-        Ok(())
+        parked.output = None;
+        self.write(id, Condition::upsert(), &mut parked)
+    }
+
+    /// Stores the loss of records that the owner hasn't read. Its position may pass them only afterwards.
+    pub(crate) async fn record_loss(&self, missed: Range<Offset>) -> Result<(), HubError> {
+        losses::record(&*self.cluster, &reader_id(self.name()), self.progress.partition, missed).await
     }
 
     /// Keeps earlier leaders from parking a message that this leader delivers. Repeating this costs nothing.
@@ -282,9 +352,9 @@ impl Parking {
         self.index.lock().hold(sender, self.id(from), cause);
     }
 
-    pub(crate) fn room_for_dead(&self, sender: &str) -> Room {
-        let accepted_ms = self.progress.endpoint.recently_accepted_ms();
-        self.index.lock().room_for_dead(sender, accepted_ms)
+    /// Whether an output must wait apart from those of other senders.
+    pub(crate) fn holds(&self, sender: &str, output: Position) -> bool {
+        self.index.lock().holds(sender, self.id(output))
     }
 
     /// Takes out the outputs of held senders and the outputs that `inspect` rejects, and reserves room for them.
@@ -324,87 +394,76 @@ impl Parking {
     }
 
     /// Like [`Parking::reserve`], for an output that can be read from the log again. It waits there, unless its sender needs copies.
+    /// A dead letter without room waits there too, once its sender is held.
     fn place(&self, index: &mut Index, output: &Output, verdict: Verdict) -> Option<Verdict> {
         let (sender, id) = (sender_of(output), self.id(Position::before(output)));
         if !index.backlogs.covers(&sender, id) {
             if !matches!(verdict, Verdict::Wait(_)) {
-                return self.reserve(index, output, verdict);
-            }
-            if index.needs_copies(&sender) || index.contains(id) || index.backlogs.is_full() {
+                let reserved = self.reserve(index, output, verdict);
+                if reserved.is_some() || !index.holds(&sender, id) {
+                    return reserved;
+                }
+            } else if index.needs_copies(&sender) || index.contains(id) || index.backlogs.is_full() {
                 let verdict = Verdict::Wait(index.take_cause(&sender, id));
                 if let Some(reserved) = self.reserve(index, output, verdict) {
                     return Some(reserved);
                 }
             }
         }
-        let is_added = index.backlogs.add(&sender, id);
+        let is_added = index.defer(&sender, id);
         if is_deletion(output) {
             index.backlogs.note_deletion(&sender, id.offset);
         }
         is_added.then_some(Verdict::Defer)
     }
 
-    /// Applies the sender's quota to a verdict. `None` if the output has no room.
+    /// Applies the budget to a verdict. `None` if the output has no room.
     fn reserve(&self, index: &mut Index, output: &Output, verdict: Verdict) -> Option<Verdict> {
         let (sender, id) = (sender_of(output), self.id(Position::before(output)));
-        let accepted_ms = self.progress.endpoint.recently_accepted_ms();
-        let (state, room) = match verdict {
-            Verdict::Wait(_) => (State::Held, index.room_for_held(&sender)),
-            Verdict::Dead(_) => (State::Dead, index.room_for_dead(&sender, accepted_ms)),
-            Verdict::Defer | Verdict::Skip | Verdict::Drop => return Some(verdict),
+        let (state, has_room) = match verdict {
+            Verdict::Wait(_) => (State::Held, index.has_room_for_held(&sender)),
+            Verdict::Dead(_) => (State::Dead, index.has_room_for_dead()),
+            Verdict::Defer | Verdict::Skip => return Some(verdict),
         };
-        if room == Room::Free || index.contains(id) {
-            index.set(id, Some(Slot::reserved(&sender, output, state, self.devices.now_ms())));
-            return Some(verdict);
+        if !has_room && !index.contains(id) {
+            return None;
         }
-        (room == Room::Drop).then_some(Verdict::Drop)
+        index.set(id, Some(Slot::reserved(&sender, output, state, self.devices.now_ms())));
+        Some(verdict)
     }
 
     /// Makes an output a dead letter. Returns false if it has no room, and must stay in the log.
-    pub(crate) async fn park(
-        &self,
-        output: &Output,
-        reason: &str,
-        when_full: WhenFull,
-    ) -> Result<bool, HubError> {
-        let dead = || Verdict::Dead(reason.to_owned());
-        let reserved = self.reserve(&mut self.index.lock(), output, dead());
-        let verdict = match (reserved, when_full) {
-            (Some(Verdict::Drop) | None, WhenFull::Store) => dead(),
-            (Some(verdict), _) => verdict,
-            (None, WhenFull::Drop) => Verdict::Drop,
-            (None, WhenFull::Stop) => return Ok(false),
-        };
+    pub(crate) async fn park(&self, output: &Output, reason: &str) -> Result<bool, HubError> {
+        let reserved = self.reserve(&mut self.index.lock(), output, Verdict::Dead(reason.to_owned()));
+        let Some(verdict) = reserved else { return Ok(false) };
         self.store(std::slice::from_ref(output), &[verdict]).await.map(|()| true)
     }
 
-    /// Makes outputs dead letters for an owner that never waits for room. Those without room are dropped and counted.
+    /// Makes outputs dead letters, even beyond the budget.
     pub(crate) async fn park_all(&self, outputs: &[Output], reason: &str) -> Result<(), HubError> {
-        let now_ms = self.devices.now_ms();
-        let reserve = |output: &Output| {
-            let (sender, id) = (sender_of(output), self.id(Position::before(output)));
-            let mut index = self.index.lock();
-            if !index.contains(id) && !index.has_shared_room(&sender) {
-                return Verdict::Drop;
-            }
-            index.set(id, Some(Slot::reserved(&sender, output, State::Dead, now_ms)));
-            Verdict::Dead(reason.to_owned())
-        };
-        let verdicts: Vec<Verdict> = outputs.iter().map(reserve).collect();
+        let verdicts: Vec<Verdict> = outputs.iter().map(|_| Verdict::Dead(reason.to_owned())).collect();
         self.store(outputs, &verdicts).await
     }
 
-    /// Parks an output that is retried while its sender's later messages go on. It shares the quota of dead letters. Returns
-    /// false if it has no room.
+    /// Whether the budget has room for a dead letter, or each of these outputs has a document already.
+    pub(crate) fn has_room_for(&self, outputs: &[Output]) -> bool {
+        self.update_budget();
+        let index = self.index.lock();
+        index.has_room_for_dead()
+            || outputs.iter().all(|output| index.contains(self.id(Position::before(output))))
+    }
+
+    /// Parks an output that is retried while its sender's later messages go on. It counts like a dead letter. Returns false if
+    /// it has no room.
     pub(crate) async fn set_aside(&self, output: &Output, failure: &Failure) -> Result<bool, HubError> {
-        if self.room_for_dead(&sender_of(output)) != Room::Free {
+        if !self.index.lock().has_room_for_dead() {
             return Ok(false);
         }
         let (id, now_ms) = (self.id(Position::before(output)), self.devices.now_ms());
         let mut parked = Parked::new(output, now_ms);
         parked.retry(failure, now_ms);
-        let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
-        self.insert(vec![write], vec![(id, Slot::stored(&parked))]).await?;
+        let (write, slot) = self.write_new(id, parked);
+        self.insert(vec![write], vec![(id, slot)]).await?;
         self.progress.endpoint.held();
         self.progress.endpoint.resend_failed(failure);
         Ok(true)
@@ -416,17 +475,15 @@ impl Parking {
         index.has_stored(id) || index.backlogs.covers(&sender_of(output), id)
     }
 
-    /// Puts outputs into their senders' queues, unless `inspect` rejects them. Those without room are dropped and counted.
+    /// Puts outputs into their senders' queues, unless `inspect` rejects them. No log has them, so they are stored even beyond
+    /// the budget.
     pub(crate) async fn enqueue(
         &self,
         outputs: &[Output],
         inspect: impl Fn(&Output) -> Result<(), Unfit>,
     ) -> Result<(), HubError> {
-        let mut verdicts = Vec::with_capacity(outputs.len());
-        for output in outputs {
-            let verdict = inspect(output).map_or_else(Verdict::from, |()| Verdict::Wait(None));
-            verdicts.push(self.reserve(&mut self.index.lock(), output, verdict).unwrap_or(Verdict::Drop));
-        }
+        let verdict = |output: &Output| inspect(output).map_or_else(Verdict::from, |()| Verdict::Wait(None));
+        let verdicts: Vec<Verdict> = outputs.iter().map(verdict).collect();
         self.store(outputs, &verdicts).await
     }
 
@@ -446,16 +503,16 @@ impl Parking {
                 }
                 Verdict::Dead(_) if mutant("a refused message isn't parked") => continue,
                 Verdict::Dead(reason) => Parked::dead(output, reason, self.devices.now_ms()),
-                Verdict::Defer | Verdict::Skip | Verdict::Drop => continue,
+                Verdict::Defer | Verdict::Skip => continue,
             };
-            let write = PARKED.operation(&id.key(self.name()), Condition::upsert(), Some(&parked));
-            bytes += write.value.len();
-            writes.push(write);
-            slots.push((id, Slot::stored(&parked)));
-            if writes.len() >= BULK_DOCUMENTS || bytes >= BULK_BYTES {
+            let (write, slot) = self.write_new(id, parked);
+            if !has_room_in_bulk(writes.len(), bytes + write.value.len()) {
                 self.insert(std::mem::take(&mut writes), std::mem::take(&mut slots)).await?;
                 bytes = 0;
             }
+            bytes += write.value.len();
+            writes.push(write);
+            slots.push((id, slot));
         }
         if !writes.is_empty() {
             self.insert(writes, slots).await?;
@@ -471,7 +528,6 @@ impl Parking {
                     endpoint.parked(&self.id(Position::before(output)).to_string(), reason)
                 }
                 Verdict::Skip => endpoint.skipped(),
-                Verdict::Drop => endpoint.dropped(&sender_of(output)),
             }
         }
         Ok(())
@@ -496,13 +552,40 @@ impl Parking {
         self.store(outputs, &verdicts).await.map(|()| verdicts.len())
     }
 
-    /// Moves a cursor past `messages` records that are delivered or parked. [`Parking::save_backlogs`] stores that.
-    pub(crate) fn move_cursor(&self, cursor: &Cursor, until: ParkedId, messages: u64) {
-        let lost = self.index.lock().backlogs.remove(&cursor.sender, cursor.start..until, messages);
-        if lost > 0 {
-            self.progress.lost(lost);
+    /// Moves a cursor past `messages` records that are delivered or parked. [`Parking::save_backlogs`] stores that. It fails, and
+    /// moves nothing, if messages have left the log and their loss can't be stored.
+    pub(crate) async fn move_cursor(
+        &self,
+        cursor: &Cursor,
+        until: ParkedId,
+        messages: u64,
+    ) -> Result<(), HubError> {
+        let (sender, start) = (cursor.sender.as_str(), cursor.start);
+        let missing = self.index.lock().backlogs.missing(sender, start..until, messages);
+        if missing > 0 {
+            let (reader, from) = (reader_id(self.name()), Offset(start.offset));
+            losses::record_of_sender(&*self.cluster, &reader, start.partition, sender, from, missing).await?;
         }
+        self.index.lock().backlogs.remove(sender, start..until, messages);
         self.publish();
+        Ok(())
+    }
+
+    /// Stores the loss of messages of a stalled backlog, unless that backlog has moved since. The log starts at `log_start`.
+    pub(crate) async fn record_stalled_loss(
+        &self,
+        cursor: &Cursor,
+        log_start: Offset,
+        lost: u64,
+    ) -> Result<(), HubError> {
+        if lost == 0 || !self.index.lock().is_still_stalled(cursor) {
+            return Ok(());
+        }
+        let (reader, partition) = (reader_id(self.name()), self.progress.partition);
+        losses::record_of_sender(&*self.cluster, &reader, partition, &cursor.sender, log_start, lost).await?;
+        self.index.lock().backlogs.forget_lost(&cursor.sender, lost);
+        self.report();
+        Ok(())
     }
 
     /// Writes the backlogs that have changed, and deletes the empty ones.
@@ -557,6 +640,7 @@ impl Parking {
             return Err(HubError::Invalid(refusal.text));
         }
         slots.into_iter().for_each(|(id, slot)| self.index.lock().set(id, Some(slot)));
+        self.update_budget();
         self.publish();
         Ok(())
     }
@@ -580,40 +664,48 @@ impl Parking {
     /// Reads a document, and corrects the index.
     pub(crate) async fn get(&self, id: ParkedId) -> Result<Versioned<Parked>, HubError> {
         let _shared = self.writers.read().await;
-        let stored =
-            PARKED.get(&*self.devices, id.partition, &id.key(self.name())).await.map_err(hub_error)?;
-        self.index.lock().set(id, stored.value.as_ref().map(Slot::stored));
+        let key = id.key(self.name());
+        let Versioned { version, value: stored } =
+            PARKED.raw().get(&*self.devices, id.partition, &key).await.map_err(hub_error)?;
+        let value: Option<Parked> = stored.as_ref().map(|stored| decode(&key, stored)).transpose()?;
+        let slot = value.as_ref().zip(stored).map(|(parked, stored)| self.slot(parked, stored.len()));
+        self.index.lock().set(id, slot);
         self.report();
-        Ok(stored)
+        Ok(Versioned { version, value })
     }
 
     /// Applies changes. A document that somebody else has changed stays as it is. Returns whether all
     /// changes were applied.
     pub(crate) async fn change(&self, changes: Vec<Change>) -> Result<bool, HubError> {
-        let mut is_complete = true;
-        for changes in changes.chunks(BULK_DOCUMENTS) {
-            is_complete &= self.change_at_once(changes).await?;
+        let (mut writes, mut slots) = (Vec::new(), Vec::new());
+        for Change { id, version, parked } in changes {
+            let (write, slot) = match parked {
+                Some(mut parked) => {
+                    let (write, slot) = self.write(id, Condition::tag(version), &mut parked);
+                    (write, Some(slot))
+                }
+                None => (PARKED.operation(&id.key(self.name()), Condition::tag(version), None), None),
+            };
+            writes.push(write);
+            slots.push((id, slot));
+        }
+        let (mut slots, mut is_complete) = (slots.into_iter(), true);
+        while !writes.is_empty() {
+            let op = bulk(take_bulk(&mut writes));
+            let _shared = self.writers.read().await;
+            let replies = self.devices.change(self.progress.partition, op).await.map_err(hub_error)?.replies;
+            for (reply, (id, slot)) in replies.iter().zip(slots.by_ref()) {
+                match reply.error {
+                    None => self.index.lock().set(id, slot),
+                    Some(_) => is_complete = false,
+                }
+            }
+            self.update_budget();
+            self.publish();
+            self.room.notify_one();
+            self.chores.notify_one();
         }
         Ok(is_complete)
-    }
-
-    async fn change_at_once(&self, changes: &[Change]) -> Result<bool, HubError> {
-        let write = |change: &Change| {
-            PARKED.operation(
-                &change.id.key(self.name()),
-                Condition::tag(change.version),
-                change.parked.as_ref(),
-            )
-        };
-        let op = bulk(changes.iter().map(write).collect());
-        let _shared = self.writers.read().await;
-        let replies = self.devices.change(self.progress.partition, op).await.map_err(hub_error)?.replies;
-        for (change, _) in changes.iter().zip(&replies).filter(|(_, reply)| reply.error.is_none()) {
-            self.index.lock().set(change.id, change.parked.as_ref().map(Slot::stored));
-        }
-        self.publish();
-        self.room.notify_one();
-        Ok(replies.iter().all(|reply| reply.error.is_none()))
     }
 
     fn publish(&self) {
@@ -623,10 +715,15 @@ impl Parking {
 
     /// Puts the counts of the index into the partition's report.
     fn report(&self) {
-        let (retrying, dead_letters, held_since_ms) = self.index.lock().counts();
+        let ((retrying, dead_letters, held_since_ms), bytes, budget) = {
+            let index = self.index.lock();
+            (index.counts(), index.letters.bytes(), index.budget)
+        };
         let mut report = self.progress.report.lock();
         report.retrying = retrying as u64;
         report.dead_letters = dead_letters as u64;
+        report.dead_letter_bytes = bytes;
+        report.dead_letter_budget = budget;
         report.held_since_ms = held_since_ms;
     }
 }
@@ -662,6 +759,24 @@ pub(crate) async fn delete_all(
 fn is_deletion(output: &Output) -> bool {
     let message = &output.message;
     matches!(message.origin, Origin::Topics) && is_retained(&message.record) && message.record.body.is_empty()
+}
+
+/// Whether a log entry with this many writes can take one more, with which it has this many bytes.
+fn has_room_in_bulk(writes: usize, bytes: usize) -> bool {
+    writes == 0 || (writes < BULK_DOCUMENTS && bytes <= BULK_BYTES)
+}
+
+/// Removes the writes of one log entry from the start of a list.
+pub(super) fn take_bulk(writes: &mut Vec<PutDocument>) -> Vec<PutDocument> {
+    let (mut count, mut bytes) = (0, 0);
+    for write in writes.iter() {
+        bytes += write.value.len();
+        if !has_room_in_bulk(count, bytes) {
+            break;
+        }
+        count += 1;
+    }
+    writes.drain(..count).collect()
 }
 
 fn bulk(writes: Vec<PutDocument>) -> Op {

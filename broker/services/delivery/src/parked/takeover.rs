@@ -19,6 +19,7 @@ use fleetline_runtime::{Codec, Table};
 use fleetline_types::PartitionId;
 
 use super::backlog::BACKLOGS;
+use super::resend::RESENDS;
 use super::store::BULK_DOCUMENTS;
 use super::{PARKED, key_prefix};
 use crate::guarded_write::write_guarded;
@@ -45,7 +46,7 @@ pub(crate) async fn take_over(
     };
     match value {
         Some(deleted) if deleted < created_version => {
-            for table in [BACKLOGS.raw(), PARKED.raw()] {
+            for table in [BACKLOGS.raw(), PARKED.raw(), RESENDS.raw()] {
                 let mut scan =
                     table.scan(devices, partition, &key_prefix(endpoint)).page_size(BULK_DOCUMENTS as u32);
                 while let Some(page) = scan.next_page().await.map_err(hub_error)? {

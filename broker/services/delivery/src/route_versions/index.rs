@@ -16,7 +16,7 @@ use crate::partitions::is_followed;
 
 /// The partition's only [`Index`].
 pub(crate) const INDEX: Table<Index> = Table::new("route-history/index", Codec::json());
-pub(super) const INDEX_KEY: &str = "";
+pub(crate) const INDEX_KEY: &str = "";
 /// The JSON of each version's routes, in pieces that fit into a document.
 pub(crate) const PARTS: Table<Bytes> = Table::new("route-history/routes/", Codec::RAW);
 pub(super) const PART_BYTES: usize = 60 << 10;
@@ -119,6 +119,12 @@ impl Index {
             readers.insert(name.clone(), listing);
         }
         self.readers = readers;
+    }
+
+    /// The endpoints of the setting that have a route for this partition, or have had such a route and may have a backlog.
+    pub(crate) fn routed_endpoints(mut self, routing: &Routing, origin: &Origin) -> Vec<String> {
+        self.list_readers(routing, origin, 0);
+        self.readers.into_iter().filter(|(_, listing)| listing.is_routed).map(|(name, _)| name).collect()
     }
 
     /// Whether the oldest version can go, if the stream starts at this record.

@@ -15,7 +15,7 @@ use super::dispatch::{Dispatch, Source};
 use super::lane::Lane;
 use super::{Scheduler, pause_after};
 use crate::failure::Failure;
-use crate::parked::{Cursor, ParkedId, WhenFull, sender_of};
+use crate::parked::{Cursor, ParkedId, sender_of};
 
 /// A round reads until one sender has a full batch and at least this many outputs, or until it has read this many bytes.
 const OUTPUTS_MIN: usize = 256;
@@ -115,7 +115,9 @@ impl Scheduler {
         };
         let until = lane.rest().first().map_or(ParkedId { offset: end, index: 0, ..cursor.start }, id);
         let messages = records.partition_point(|offset| *offset < until.offset) as u64;
-        self.parking.move_cursor(&cursor, until, messages);
+        while let error @ Err(_) = self.parking.move_cursor(&cursor, until, messages).await {
+            pause_after(error).await;
+        }
         pause_after(outcome).await;
     }
 
@@ -134,7 +136,7 @@ impl Scheduler {
                 parking.hold(&sender_of(output), Position::before(output), None);
             }
             if let Failure::Refused { reason, .. } = &stop.failure
-                && parking.park(output, reason, WhenFull::Stop).await?
+                && parking.park(output, reason).await?
             {
                 lane.pass();
                 continue;

@@ -125,6 +125,9 @@ impl<'a> Dispatch<'a> {
                     if self.source == Source::Waiting {
                         self.parking.index.lock().delivered(&sender_of(first), count);
                     }
+                    if self.source != Source::Resent && !self.rehearses() {
+                        self.parking.delivered(&lane.rest()[..count]);
+                    }
                     self.parking.recent_senders.insert(first);
                     lane.delivered(count);
                 }

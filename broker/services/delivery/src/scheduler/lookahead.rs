@@ -23,8 +23,6 @@ use crate::parked::{Parking, sender_of};
 pub(crate) const SUSPECT_FAILURES: usize = 5;
 /// How many of them are tried after each further error.
 pub(crate) const OVERTAKERS_MAX: usize = 10;
-/// How many later messages are tried after a refusal that has found the quota full.
-pub(crate) const REFUSALS_MAX: usize = 200;
 /// The pages that are read for those messages.
 const PAGES_MAX: usize = 1024;
 
@@ -55,21 +53,13 @@ impl Lookahead {
 
     /// Tries the outputs from `next` on, and returns the first that succeeds. Call this only directly after the first pending
     /// output has failed again, so that the end of an outage doesn't change the order.
-    ///
-    /// With `refused`, only that sender's outputs are tried, and only refusals are passed. Otherwise server errors are passed too.
-    pub(crate) async fn overtake(
-        &self,
-        outlet: &Outlet,
-        next: &mut Position,
-        refused: Option<&str>,
-    ) -> Option<Position> {
-        let mut tries_left = if refused.is_some() { REFUSALS_MAX } else { OVERTAKERS_MAX };
+    pub(crate) async fn overtake(&self, outlet: &Outlet, next: &mut Position) -> Option<Position> {
+        let mut tries_left = OVERTAKERS_MAX;
         *next = Position::at(self.from.0).max(*next);
         for _ in 0..PAGES_MAX {
             let page = self.owner.outputs_from(Offset(next.offset), Duration::ZERO).await.ok()?;
             for output in &page.outputs {
                 if Position::before(output) < *next
-                    || refused.is_some_and(|sender| sender_of(output) != sender)
                     || !self.is_pending(outlet, output)
                     || self.is_behind_queue(outlet, output)
                 {
@@ -82,8 +72,7 @@ impl Lookahead {
                 tries_left -= 1;
                 match Dispatch::new(outlet, &self.parking, Source::Ahead).send_one(output).await {
                     Ok(()) => return Some(*next),
-                    Err(Failure::Refused { .. }) => {}
-                    Err(Failure::Suspect(_)) if refused.is_none() => {}
+                    Err(Failure::Refused { .. } | Failure::Suspect(_)) => {}
                     Err(_) => return None,
                 }
             }

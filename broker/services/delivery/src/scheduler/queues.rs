@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use super::dispatch::{Dispatch, Source};
 use super::lane::Lane;
-use super::lookahead::{OVERTAKERS_MAX, REFUSALS_MAX, SUSPECT_FAILURES};
+use super::lookahead::{OVERTAKERS_MAX, SUSPECT_FAILURES};
 use super::{Scheduler, pause_after};
 use crate::call_limits::Outlet;
 use crate::failure::Failure;
-use crate::parked::{Change, Parked, ParkedId, Queue, Room};
+use crate::parked::{Change, Parked, ParkedId, Queue};
 
 /// A job takes the documents of one batch, within these weights.
 const WEIGHT_MIN: usize = 64;
@@ -24,7 +24,8 @@ const WEIGHT_MAX: usize = 500;
 const RECORD_BYTES_MAX: usize = 1 << 20;
 /// How long a message is retried.
 const RETRY_MS: u64 = 24 * 60 * 60 * 1000;
-const TOO_LARGE: &str = "the message was too large to keep, and the log or the routes no longer provide it";
+const TOO_LARGE: &str =
+    "an earlier release didn't store this large message, and the log or the routes no longer provide it";
 
 /// A document with the outputs to send for it. A held message has at most one.
 struct Item {
@@ -126,8 +127,8 @@ impl Scheduler {
         }
     }
 
-    /// Tries the later messages of a queue, if its first message keeps causing server errors, or has no room as a dead letter.
-    /// A success lets [`Scheduler::failed`] set that message aside, or drop it.
+    /// Tries the later messages of a queue, if its first message keeps causing server errors. A success lets
+    /// [`Scheduler::failed`] set that message aside.
     async fn overtake(
         &self,
         dispatch: &Dispatch<'_>,
@@ -135,20 +136,16 @@ impl Scheduler {
         failure: &Failure,
     ) -> Result<(), HubError> {
         let (parking, outlet, sender) = (&*self.parking, dispatch.outlet, failed.parked.key.as_str());
-        let count = match failure {
-            _ if !failed.parked.is_held => return Ok(()),
-            Failure::Refused { .. } if parking.room_for_dead(sender) == Room::Full => REFUSALS_MAX,
-            Failure::Suspect(_)
-                if failed.parked.retries + 1 >= SUSPECT_FAILURES
-                    && !parking.index.lock().is_overtaken(sender, failed.id) =>
-            {
-                OVERTAKERS_MAX
-            }
-            _ => return Ok(()),
-        };
+        if !failed.parked.is_held
+            || !failure.is_suspect()
+            || failed.parked.retries + 1 < SUSPECT_FAILURES
+            || parking.index.lock().is_overtaken(sender, failed.id)
+        {
+            return Ok(());
+        }
         let rehearses = outlet.limits.stores_positions;
         let source = if rehearses { Source::Ahead } else { Source::Waiting };
-        let ids = parking.index.lock().overtakers(sender, failed.id, count);
+        let ids = parking.index.lock().overtakers(sender, failed.id, OVERTAKERS_MAX);
         for item in self.load(ids, true).await? {
             if let Some(output) = item.outputs.first().filter(|output| outlet.inspect(output).is_ok()) {
                 if !parking.progress.endpoint.gate.try_token() {
@@ -161,8 +158,7 @@ impl Scheduler {
                         parking.index.lock().tried(sender, item.id, true);
                         return parking.change(vec![item.deletion()]).await.map(drop);
                     }
-                    Err(Failure::Refused { .. }) => {}
-                    Err(Failure::Suspect(_)) if failure.is_suspect() => {}
+                    Err(Failure::Refused { .. } | Failure::Suspect(_)) => {}
                     Err(_) => break,
                 }
             }
@@ -200,20 +196,23 @@ impl Scheduler {
         Ok(items)
     }
 
-    /// Schedules the next attempt, or gives the message up.
+    /// Schedules the next attempt, or gives the message up. Without room in the budget, a held message stays in its queue.
     fn failed(&self, item: &Item, failure: &Failure) -> Change {
         let Item { id, version, .. } = *item;
         let mut parked = item.parked.clone();
+        if let (None, [output]) = (&parked.output, &item.outputs[..]) {
+            let whole = parked.with_output(output.clone());
+            if self.parking.fits(&whole) {
+                parked = whole;
+            }
+        }
         let (endpoint, now_ms) = (&self.parking.progress.endpoint, self.parking.devices.now_ms());
         let others_succeed = parked.retries > 0 && endpoint.accepted_ms() > parked.failed_ms;
         let is_final = matches!(failure, Failure::Refused { .. })
             || (others_succeed && now_ms >= parked.parked_ms + RETRY_MS);
-        let room = if parked.is_held { self.parking.room_for_dead(&parked.key) } else { Room::Free };
-        if !is_final || room == Room::Full {
-            if failure.is_suspect()
-                && room == Room::Free
-                && self.parking.index.lock().is_overtaken(&parked.key, id)
-            {
+        let has_room = !parked.is_held || self.parking.index.lock().has_room_for_dead();
+        if !is_final || !has_room {
+            if failure.is_suspect() && has_room && self.parking.index.lock().is_overtaken(&parked.key, id) {
                 parked.is_held = false;
             }
             parked.retry(failure, now_ms);
@@ -222,10 +221,6 @@ impl Scheduler {
         }
         if parked.is_held {
             self.parking.index.lock().hold(&parked.key, id, None);
-        }
-        if room == Room::Drop {
-            endpoint.dropped(&parked.key);
-            return item.deletion();
         }
         parked.give_up(&failure.reason(), now_ms);
         endpoint.gave_up(&id.to_string(), &parked.reason);

@@ -299,15 +299,16 @@ async fn the_history_ends_with_its_records_and_its_endpoints() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_is_reported_while_the_endpoint_is_still_paused() {
+async fn a_loss_during_a_pause_outlasts_the_leader() {
     let (world, mock) = with_history();
     change(&world, routing(json!({}))).await;
     pause(&world, "out").await;
     send_all(&world.hub, "d", &["1", "2", "3"]);
     world.hub.trim(0, world.hub.records_in(PartitionId(0)).len() as u64 - 1);
     sleep(Duration::from_secs(30)).await;
-    assert_eq!(issues(&world), ["endpoint-lost-messages", "endpoint-paused"]);
     resume(&world, 2, "out").await;
     mock.expect(&["3"]).await;
-    assert_eq!(issues(&world), ["endpoint-lost-messages"]);
+    sleep(Duration::from_secs(30)).await;
+    world.fail_over(1, 2);
+    assert_eq!(world.status("out").await["lost"], 2);
 }

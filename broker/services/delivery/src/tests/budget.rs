@@ -99,15 +99,13 @@ async fn full_batches_of_a_slow_destination_are_not_copied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_sender_with_a_full_quota_continues_at_its_next_good_message() {
+async fn a_lone_sender_with_many_dead_letters_continues_at_its_next_good_message() {
     let (world, mock) = start_isolating(Limits::default(), 1, json!({})).await;
     mock.fail_on("bad", Failure::refused_at(0, "400"));
     (0..1002).for_each(|_| send(&world.hub, "gateway", "bad"));
-    until(async || world.status("out").await["deadLetters"] == 1000).await;
-    sleep(Duration::from_secs(120)).await;
     send_all(&world.hub, "gateway", &["1", "2"]);
     mock.expect(&["1", "2"]).await;
-    assert_eq!(world.status("out").await["dropped"], 2);
+    assert_eq!(world.status("out").await["deadLetters"], 1002);
 }
 
 #[tokio::test(start_paused = true)]

@@ -53,10 +53,10 @@ async fn a_backlog_of_earlier_routes_keeps_the_data_rules_of_its_endpoint() {
 async fn parked_messages_of_a_lenient_endpoint_get_no_further_connections() {
     for (data_rules, calls) in [(DataRules::Strict, 1), (DataRules::Lenient, 0)] {
         let mock = Mock::new(Limits { in_flight: 1, ..Limits::default() });
-        let devices = memory_hub(1, 1).node(1).devices();
-        let progress = Progress::new("out", devices.clone());
+        let node = memory_hub(1, 1).node(1);
+        let progress = Progress::new("out", node.devices());
         let parking =
-            Parking::new(devices, progress.add_partition(PartitionId(0), Term(1)), Default::default());
+            Parking::new(node, progress.add_partition(PartitionId(0), Term(1)), 0, Default::default());
         let outlet = Outlet::new(mock.clone(), 0, progress).with_data_rules(data_rules);
         let (dispatch, message) = (Dispatch::new(&outlet, &parking, Source::Resent), output(0, "pump", "{}"));
         let deliver = || dispatch.send_one(&message);

@@ -4,7 +4,6 @@ use fleetline_hub::memory::Fate;
 
 use super::*;
 
-const SENDER_QUOTA: usize = 1000;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 #[tokio::test(start_paused = true)]
@@ -75,11 +74,9 @@ async fn a_refused_message_is_parked_before_later_messages_are_delivered() {
     assert_eq!((&letter["message"]["bodyText"], &letter["nextAttemptTime"]), (&json!("bad"), &Value::Null));
     assert_eq!(issues(&world), ["dead-letters"]);
 
-    world.hub.advance(13 * DAY_MS);
+    world.hub.advance(400 * DAY_MS);
     sleep(Duration::from_secs(120)).await;
-    assert_eq!(parked(&world).await.len(), 1);
-    world.hub.advance(DAY_MS);
-    until(async || parked(&world).await.is_empty() && issues(&world).is_empty()).await;
+    assert_eq!((parked(&world).await, issues(&world)), (letters, vec!["dead-letters".to_owned()]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,50 +99,22 @@ async fn a_resent_dead_letter_uses_the_corrected_route() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_retention_only_a_small_dead_letter_can_be_resent() {
-    let (world, mock) = start(Limits::default(), 1);
-    mock.fail_on("bad", Failure::refused("400"));
-    send_all(&world.hub, "d", &[&"bad".repeat(30_000), "bad", "3"]);
-    mock.expect(&["3"]).await;
-    world.hub.trim(0, 2);
-    mock.accept_all();
-    post(&world, "dead-letters/resend", json!({ "all": true })).await;
-    mock.expect(&["3", "bad"]).await;
-    until(async || parked(&world).await.len() == 1).await;
-    let letter = parked(&world).await.remove(0);
-    assert!(letter["message"].is_null() && letter["reason"].to_string().contains("too large"), "{letter}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_sender_with_too_many_dead_letters_stops_no_other_sender() {
-    let (world, mock) = start(Limits::default(), 1);
-    world.configure(routing(json!({ "each": "$body.all", "select": "$item AS v" })));
-    mock.fail_on("0", Failure::refused_at(0, "400"));
-    send(&world.hub, "d", &json!({ "all": vec![0; SENDER_QUOTA] }).to_string());
-    send(&world.hub, "d", r#"{"all":[0]}"#);
-    until(async || world.status("out").await["deadLetters"].as_u64() >= Some(SENDER_QUOTA as u64)).await;
-    send(&world.hub, "other", r#"{"all":[1]}"#);
-    mock.expect(&[r#"{"v":1}"#]).await;
-    assert_eq!(world.status("out").await["dropped"], 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn too_many_parked_messages_stop_an_ordered_endpoint() {
+async fn a_full_budget_stops_an_ordered_endpoint() {
     let (world, mock) = start(Limits { is_ordered: true, ..Limits::default() }, 1);
+    set_budget(&world, 10);
     world.configure(routing(json!({ "each": "$body.all", "select": "$item AS v" })));
     mock.fail_on("0", Failure::refused_at(0, "400"));
-    send(&world.hub, "d", &json!({ "all": vec![0; SENDER_QUOTA] }).to_string());
+    send(&world.hub, "d", &json!({ "all": vec![0; 10] }).to_string());
     send(&world.hub, "d", r#"{"all":[0]}"#);
-    until(async || issues(&world) == ["endpoint-blocked", "dead-letters"]).await;
+    until(async || issues(&world) == ["endpoint-blocked", "dead-letters-full", "dead-letters"]).await;
     let status = world.status("out").await;
-    assert_eq!((&status["deadLetters"], &status["backlog"]), (&json!(SENDER_QUOTA), &json!(1)), "{status}");
+    assert_eq!((&status["deadLetters"], &status["backlog"]), (&json!(10), &json!(1)), "{status}");
     assert!(mock.received().is_empty());
 
-    assert_eq!(post(&world, "dead-letters/delete", json!({ "all": true })).await.1["count"], SENDER_QUOTA);
+    assert_eq!(post(&world, "dead-letters/delete", json!({ "all": true })).await.1["count"], 10);
     until(async || world.status("out").await["backlog"] == 0).await;
     send(&world.hub, "d", r#"{"all":[1]}"#);
     mock.expect(&[r#"{"v":1}"#]).await;
-    assert_eq!(world.status("out").await["dropped"], 0);
     assert_eq!(issues(&world), ["dead-letters"]);
 }
 
@@ -215,7 +184,6 @@ async fn what_retention_deletes_first_is_counted_as_lost() {
     send_all(&world.hub, "d", &["1", "2", "3"]);
     until(async || world.status("out").await["health"] == "dead").await;
     world.hub.trim(0, 2);
-    until(async || issues(&world) == ["endpoint-failing", "endpoint-lost-messages"]).await;
     mock.accept_all();
     mock.expect(&["3"]).await;
     assert_eq!(world.status("out").await["lost"], 2);

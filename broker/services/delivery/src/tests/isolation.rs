@@ -14,7 +14,7 @@ use crate::call_limits::Outlet;
 use crate::failure::Unfit;
 use crate::owner::{Outputs, Owner};
 use crate::parked::backlog::{BACKLOGS, Backlog};
-use crate::parked::{ParkedId, Parking, WhenFull, sender_of};
+use crate::parked::{ParkedId, Parking, sender_of};
 use crate::progress::Progress;
 use crate::scheduler::Scheduler;
 use crate::testkit::output;
@@ -171,7 +171,7 @@ async fn start_faulty(limits: Limits, part: &'static str, fault: Fault) -> (Worl
 
 async fn counts(world: &World) -> [u64; 3] {
     let status = world.status("out").await;
-    ["retrying", "deadLetters", "dropped"].map(|name| status[name].as_u64().unwrap())
+    ["retrying", "deadLetters", "lost"].map(|name| status[name].as_u64().unwrap())
 }
 
 /// Forty devices send four rounds, and two of the devices are odd. Returns the longest delay of a good message in the last round.
@@ -366,7 +366,7 @@ async fn a_witness_can_follow_lost_records() {
     world.hub.lose_records(0, 1..2);
     faulty.expect("", &["good"]).await;
     until(async || world.status("out").await["backlog"] == 0).await;
-    assert_eq!((counts(&world).await, &world.status("out").await["lost"]), ([1, 0, 0], &json!(1)));
+    assert_eq!(counts(&world).await, [1, 0, 1]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -465,8 +465,7 @@ async fn messages_beyond_a_full_queue_wait_in_the_log() {
     world.hub.trim(0, 10_100);
     faulty.repair();
     faulty.expect("odd", &[&bodies[..10_000], &bodies[10_100..]].concat()).await;
-    until(async || counts(&world).await == [0; 3]).await;
-    assert_eq!(world.status("out").await["lost"], 100);
+    until(async || counts(&world).await == [0, 0, 100]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -530,7 +529,8 @@ async fn many_recovered_gateways_share_one_read_of_the_log() {
         BACKLOGS.write(&*devices, PartitionId(0), &key, Condition::upsert(), Some(&backlog)).await.unwrap();
     }
     let progress = Progress::new("out", devices.clone());
-    let parking = Parking::new(devices, progress.add_partition(PartitionId(0), Term(1)), Default::default());
+    let parking =
+        Parking::new(hub.node(1), progress.add_partition(PartitionId(0), Term(1)), 0, Default::default());
     parking.load().await.unwrap();
     parking.pass(Offset(12_000));
     let faulty = Faulty::new(Limits { batch_outputs: 100, ..kinds()[2] }, "g07", Fault::Timeout);
@@ -589,19 +589,35 @@ async fn a_server_error_does_not_hold_up_the_queue_of_its_sender() {
     mock.expect(&["good", "3", "4", "poison 1", "poison 2"]).await;
 }
 
+/// The body `odd` is refused by the destination, or already by the route.
 #[tokio::test(start_paused = true)]
-async fn a_full_quota_drops_and_counts_only_while_other_senders_succeed() {
-    let (world, faulty) = start_faulty(kinds()[1], "odd", Fault::Refusal).await;
-    (0..1010).for_each(|_| send(&world.hub, "odd", "odd"));
-    until(async || counts(&world).await == [10, 1000, 0]).await;
-    sleep(Duration::from_secs(120)).await;
-    assert_eq!(counts(&world).await, [10, 1000, 0]);
+async fn at_a_full_budget_only_the_failing_sender_waits() {
+    for (limits, route) in kinds()
+        .into_iter()
+        .flat_map(|limits| [json!({}), json!({ "select": "$body.n AS n" })].map(|route| (limits, route)))
+    {
+        let (world, faulty) = start_faulty(limits, "odd", Fault::Refusal).await;
+        world.configure(routing(route));
+        set_budget(&world, 10);
+        sleep(Duration::from_secs(61)).await;
+        send_all(&world.hub, "broken", &["odd"; 15]);
+        send(&world.hub, "broken", r#"{"n":"last"}"#);
+        for round in 1..=3 {
+            send(&world.hub, "pump", r#"{"n":"good"}"#);
+            until(async || faulty.bodies("good").len() == round).await;
+            sleep(Duration::from_secs(120)).await;
+            if round == 2 {
+                world.fail_over(1, 2);
+            }
+        }
+        assert_eq!((counts(&world).await, faulty.bodies("last").len()), ([6, 10, 0], 0), "{limits:?}");
+        let issues: Vec<String> = world.health_issues(2).into_iter().map(|issue| issue.id).collect();
+        assert_eq!(issues, ["endpoint-senders-waiting", "dead-letters-full", "dead-letters"]);
 
-    send(&world.hub, "pump", "good");
-    faulty.expect("", &["good"]).await;
-    assert_eq!(post(&world, "resume", Value::Null).await.0, 204);
-    until(async || counts(&world).await == [0, 1000, 10]).await;
-    assert_eq!(issues(&world), ["endpoint-dropped-messages", "dead-letters"]);
+        assert_eq!(post(&world, "dead-letters/delete", json!({ "all": true })).await.1["count"], 10);
+        faulty.expect("last", &[r#"{"n":"last"}"#]).await;
+        until(async || counts(&world).await == [0, 5, 0]).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -621,30 +637,30 @@ async fn an_earlier_leader_cannot_park_a_message() {
     let hub = memory_hub(1, 1);
     let parking = |term| {
         let devices = hub.node(1).devices();
-        let progress = Progress::new("out", devices.clone()).add_partition(PartitionId(0), Term(term));
-        Parking::new(devices, progress, Default::default())
+        let progress = Progress::new("out", devices).add_partition(PartitionId(0), Term(term));
+        Parking::new(hub.node(1), progress, 0, Default::default())
     };
     let (old, new) = (parking(1), parking(2));
     old.claim(Term(1)).await.unwrap();
     new.claim(Term(2)).await.unwrap();
     let message = output(0, "d", "{}");
-    assert!(old.park(&message, "400", WhenFull::Stop).await.is_err());
+    assert!(old.park(&message, "400").await.is_err());
     assert!(old.claim(Term(1)).await.is_err());
-    assert!(old.park(&message, "400", WhenFull::Stop).await.is_err(), "it stays fenced");
-    assert!(new.park(&message, "400", WhenFull::Stop).await.unwrap());
+    assert!(old.park(&message, "400").await.is_err(), "it stays fenced");
+    assert!(new.park(&message, "400").await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_has_timed_out_cannot_replace_a_later_write() {
     let hub = memory_hub(1, 1);
     let devices = hub.node(1).devices();
-    let progress = Progress::new("out", devices.clone()).add_partition(PartitionId(0), Term(1));
-    let parking = Parking::new(devices, progress, Default::default());
+    let progress = Progress::new("out", devices).add_partition(PartitionId(0), Term(1));
+    let parking = Parking::new(hub.node(1), progress, 0, Default::default());
     parking.claim(Term(1)).await.unwrap();
     let message = output(0, "d", "{}");
     hub.asks.next(Fate::stray());
-    assert!(parking.park(&message, "earlier", WhenFull::Stop).await.is_err());
-    assert!(parking.park(&message, "later", WhenFull::Stop).await.unwrap());
+    assert!(parking.park(&message, "earlier").await.is_err());
+    assert!(parking.park(&message, "later").await.unwrap());
     assert!(hub.asks.deliver_stray(0));
     assert_eq!(parking.get(ParkedId::default()).await.unwrap().value.unwrap().reason, "later");
 }

@@ -165,22 +165,6 @@ async fn after_a_restore_an_endpoint_waits_and_keeps_its_dead_letters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backlog_in_a_named_stream_is_compared_with_its_retention() {
-    let (world, mock) = start(Limits::default(), 1);
-    let retention = StreamRetention { time_ms: Some(2 * HOUR_MS), ..StreamRetention::default() };
-    let stream = named_streams::create(&*world.hub.node(1), "Alarms", 1, retention).await.unwrap();
-    world.configure(routing(json!({ "source": "Stream", "stream": "alarms" })));
-    mock.fail_on("", Failure::endpoint("down"));
-    world.hub.store(stream.partition(0).unwrap(), device_batch("d", "1", TimestampMs(1))).unwrap();
-    until(async || issues(&world) == ["endpoint-failing"]).await;
-    world.hub.advance(HOUR_MS);
-    until(async || issues(&world) == ["endpoint-failing", "endpoint-behind"]).await;
-    mock.accept_all();
-    mock.expect(&["1"]).await;
-    until(async || issues(&world).is_empty()).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_stream_that_keeps_all_records_is_reported_before_it_is_full() {
     let world = World::new(1, 1);
     let retention = StreamRetention { time_ms: None, bytes: Some(1 << 20), keep_all: true };

@@ -4,7 +4,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_types::Term;
 
 use super::*;
-use crate::parked::{PARKED, Parking, WhenFull};
+use crate::parked::{PARKED, Parking};
 use crate::progress::Progress;
 use crate::testkit::output;
 
@@ -15,8 +15,8 @@ async fn the_dead_letters_of_another_owner_are_listed_and_are_deleted_with_it() 
     world.hub.put("mqtt-bridges", json!({ "cloud": { "address": "mqtt://broker.example" } }).to_string());
     for owner in ["bridge:cloud", "later:kind"] {
         let progress = Progress::new(owner, devices.clone()).add_partition(PartitionId(0), Term(1));
-        let parking = Parking::new(devices.clone(), progress, Default::default());
-        assert!(parking.park(&output(0, "d", "{}"), "too large", WhenFull::Stop).await.unwrap());
+        let parking = Parking::new(world.hub.node(1), progress, 0, Default::default());
+        assert!(parking.park(&output(0, "d", "{}"), "too large").await.unwrap());
     }
     // An endpoint of the same name is another owner.
     world.configure(

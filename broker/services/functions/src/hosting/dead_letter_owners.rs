@@ -19,7 +19,7 @@ pub(crate) fn dead_letter_owners(
     apps: Weak<HostedApps>,
     local: Arc<LocalNames>,
 ) -> Arc<OwnerKind> {
-    OwnerKind::of_dead_letters(cluster.devices(), "function", move || {
+    OwnerKind::of_dead_letters(cluster.clone(), "function", move || {
         let mut owners = OwnerNames { version: 0, names: Vec::new(), kept_prefixes: Vec::new() };
         for setting in cluster.settings_with(manifest::PREFIX) {
             // A deleted app leaves an empty setting, so the sum never falls.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use fleetline_delivery::owners::{OwnerKind, OwnerNames};
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge, Route};
 use fleetline_topics::Message;
@@ -74,8 +73,9 @@ impl BridgeContext {
 }
 
 /// The bridges as owners of dead letters. Commands call them `bridge:NAME`.
-pub(crate) fn bridge_owners(devices: Arc<dyn DeviceHub>) -> Arc<OwnerKind> {
-    OwnerKind::new(devices.clone(), "bridge", move || {
+pub(crate) fn bridge_owners(cluster: Arc<dyn Cluster>) -> Arc<OwnerKind> {
+    let devices = cluster.devices();
+    OwnerKind::new(cluster, "bridge", move || {
         let settings = devices.settings();
         let names = settings.get(&MQTT_BRIDGES).keys().cloned().collect();
         OwnerNames { version: settings.version(&MQTT_BRIDGES), names, kept_prefixes: Vec::new() }

@@ -197,8 +197,12 @@ impl Exporter {
     async fn execute(&mut self, job: Job, turn: Turn, retry: &mut Retry) -> Wait {
         match job {
             Job::Page { first, skipped, exports } => {
-                if skipped > 0 {
-                    self.courier.lost(skipped);
+                let missed = Offset(first.0.saturating_sub(skipped))..first;
+                while skipped > 0
+                    && let Err(error) = self.courier.record_loss(missed.clone()).await
+                {
+                    self.courier.report(&error.into());
+                    retry.wait().await;
                 }
                 self.courier.move_to(first);
                 match self.courier.deliver(&self.outlet, exports, turn).await {

@@ -11,7 +11,7 @@ import { REFRESH_MS, endpointPath, missingNodes, routingStatus } from "./endpoin
 const SHOWN_MAX = 100;
 const LETTERS_REFRESH_MS = 5000;
 const CONSEQUENCES = {
-  Resend: "A message that the endpoint refuses again stays a dead letter.",
+  Resend: "A message that the endpoint refuses again stays a dead letter. If a resend is running, this request joins it.",
   Delete: "A deleted dead letter can't be resent.",
 };
 
@@ -52,10 +52,18 @@ function show(letter) {
       ["Sender", letter.key],
       ["Enqueued", date(Date.parse(letter.enqueuedTime))],
       ["Attempts", count(letter.attempts)],
-      ["Expires", date(Date.parse(letter.expiryTime))],
       ["Reason", letter.reason],
     ]),
-    letter.message ? h("p", null, h("code", null, JSON.stringify(letter.message))) : note("The message is too large to be kept here. It can be resent while its stream has it."));
+    letter.message ? h("p", null, h("code", null, JSON.stringify(letter.message))) : note("The message isn't shown. You lack the permission, or an earlier release didn't store it."));
+}
+
+/** @typedef {{total: number, delivered: number, refused: number, waiting: number}} Resend */
+
+/** @param {Resend | null} resend */
+function resendProgress(resend) {
+  if (!resend || resend.total === 0) return null;
+  const state = resend.waiting > 0 ? `Resending, ${count(resend.waiting)} to go` : "The latest resend has ended";
+  return h("div", { role: "status" }, note(`${state}: ${count(resend.delivered)} of ${count(resend.total)} delivered, ${count(resend.refused)} refused again.`));
 }
 
 /**
@@ -67,6 +75,18 @@ function show(letter) {
 export function deadLettersOf(element, [name]) {
   const path = `${endpointPath(name)}/dead-letters`;
   const mayChange = Boolean(store.session.may.changeRoutes);
+  /** @type {Resend | null} */
+  let resend = null;
+  // The hub reads all dead letters to report the progress, so the page asks only while that can change.
+  let isProgressDue = true;
+  const read = async () => {
+    const page = await hub.call("GET", `${path}?top=${SHOWN_MAX}`);
+    if (isProgressDue || resend?.waiting || page.items.some((/** @type {Letter} */ one) => one.nextAttemptTime)) {
+      resend = (await hub.call("GET", `/hub${endpointPath(name)}/resend`)).resend;
+      isProgressDue = false;
+    }
+    return { ...page, resend };
+  };
   /**
    * @param {"Resend" | "Delete"} action
    * @param {string} [id] Without an ID, the action applies to all dead letters.
@@ -76,9 +96,12 @@ export function deadLettersOf(element, [name]) {
     content: h("p", null, CONSEQUENCES[action]),
     action,
     isDestructive: action === "Delete",
-    run: () => hub.call("POST", `${path}/${action.toLowerCase()}`, id ? { ids: [id] } : { all: true }).then(() => loader.refresh()),
+    run: () => hub.call("POST", `${path}/${action.toLowerCase()}`, id ? { ids: [id] } : { all: true }).then(() => {
+      isProgressDue = true;
+      return loader.refresh();
+    }),
   });
-  const render = (/** @type {{items: Letter[], next: string | null}} */ page) => (page.items.length === 0 ? none() : [
+  const letters = (/** @type {{items: Letter[], next: string | null}} */ page) => (page.items.length === 0 ? none() : [
     dataTable("Dead letters", page.items, [
       ["ID", (one) => button(one.id, () => show(one), "quiet"), "nowrap"],
       ["Sender", (one) => one.key, "only-wide wraps"],
@@ -90,7 +113,7 @@ export function deadLettersOf(element, [name]) {
   ]);
   const list = h("div");
   /** @type {ReturnType<typeof loadInto>} */
-  const loader = loadInto(list, () => hub.call("GET", `${path}?top=${SHOWN_MAX}`), render, LETTERS_REFRESH_MS);
+  const loader = loadInto(list, read, (page) => [resendProgress(page.resend), letters(page)], LETTERS_REFRESH_MS);
   const tools = mayChange && [button("Resend all", () => ask("Resend")), button("Delete all", () => ask("Delete"), "danger")];
   append(element, [h("div", { class: "page" }, detailHeading("dead-letters", name), panel("Dead letters", tools, list))]);
   return { title: name, leave: loader.leave };

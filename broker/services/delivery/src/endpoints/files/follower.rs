@@ -9,6 +9,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::{Versioned, hub_error};
 use fleetline_runtime::follower::Handler;
 use fleetline_runtime::page::Page;
+use fleetline_runtime::readers::ReaderId;
 use fleetline_types::Offset;
 use tokio::time::Instant;
 
@@ -18,6 +19,8 @@ use super::typed_value::check_types;
 use super::upload::Upload;
 use super::{FileEndpoint, PLANS, Plan};
 use crate::destination::Failure;
+use crate::owner_name::reader_id;
+use crate::parked::settlement::Replayed;
 use crate::route_matching::Selection;
 use crate::source::Source;
 
@@ -76,8 +79,8 @@ impl Handler for FileFollower {
         }
     }
 
-    fn on_gap(&mut self, records: u64) {
-        self.source.progress.lost(records);
+    fn reader(&self) -> Option<ReaderId> {
+        Some(reader_id(&self.endpoint.context.name))
     }
 }
 
@@ -183,14 +186,12 @@ impl FileFollower {
         let _permit = uploads.acquire().await;
         let mut upload = Upload::new(&self.endpoint, store, plan, selected)?;
         match self.fill(&mut upload, from, Offset(plan.next)).await {
-            Ok(lost) => {
+            Ok(replayed) => {
                 let (messages, bytes) = upload.finish().await?;
                 if messages > 0 {
                     self.source.delivered(messages, bytes);
                 }
-                if lost > 0 {
-                    self.source.progress.lost(lost);
-                }
+                self.source.parking.add_replayed(replayed);
                 Ok(())
             }
             Err(interruption) => {
@@ -213,19 +214,21 @@ impl FileFollower {
         Ok(names)
     }
 
-    /// Appends the outputs of a range. Returns the number of its records that are deleted or lost.
+    /// Appends the outputs of a range. Returns those that settle dead letters when the file is complete.
     async fn fill(
         &mut self,
         upload: &mut Upload,
         mut from: Offset,
         end: Offset,
-    ) -> Result<u64, Interruption> {
-        let mut lost = 0;
+    ) -> Result<Replayed, Interruption> {
+        let mut replayed = Replayed::default();
         while from < end {
             let mut page = self.read(from, READ_WAIT_MAX).await?;
             page.first = page.first.min(end);
             page.next = page.next.min(end);
-            lost += page.gaps.count(from..page.first);
+            if page.gaps.count(from..page.first) > 0 {
+                self.source.parking.record_loss(from..page.first).await?;
+            }
             from = page.first;
             while from < page.next {
                 let mut selection = self.source.select(&page, from, self.counted).await?;
@@ -235,10 +238,11 @@ impl FileFollower {
                     output.defect = check_types(&self.endpoint.setting, output).err();
                 }
                 self.source.park_defects(&mut selection.outputs).await?;
+                self.source.parking.find_replayed(&selection.outputs, &mut replayed);
                 upload.append(std::mem::take(&mut selection.outputs)).await?;
             }
         }
-        Ok(lost)
+        Ok(replayed)
     }
 
     async fn read(&self, from: Offset, wait: Duration) -> Result<Page, HubError> {

@@ -205,7 +205,7 @@ async fn unusual_imports_are_stored_or_counted_as_dropped() {
     let stored = world.hub.records_in(PartitionId::of_topics(0)).into_iter().map(|record| record.body);
     assert_eq!(stored.collect::<Vec<_>>(), ["many", "reply", "last"]);
     assert_eq!(world.remote.acknowledged, 5);
-    assert_eq!(world.issues(), ["endpoint-dropped-messages"]);
+    assert_eq!(world.issues(), ["bridge-dropped-messages"]);
 }
 
 #[tokio::test(start_paused = true)]

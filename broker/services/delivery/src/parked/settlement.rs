@@ -1,0 +1,85 @@
+//! Deletes the dead letters whose messages a replay has delivered.
+//!
+//! Invariant: only a letter from before the replay is deleted. A destination that stores positions also reports success for an
+//! output that it skips, and after a failover that can be an output that this replay has made a dead letter.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use fleetline_hub::stream::HubError;
+use fleetline_routes::{Output, Position, Scope};
+use fleetline_runtime::documents::Versioned;
+
+use super::store::BULK_DOCUMENTS;
+use super::{Change, ParkedId, Parking};
+
+/// For each record that has dead letters from before the replay: the routes and scopes of its delivered outputs.
+#[derive(Default)]
+pub(crate) struct Replayed(BTreeMap<u64, Vec<(Arc<str>, Scope)>>);
+
+impl Parking {
+    /// Adds those of these outputs to `replayed` whose delivery can settle a dead letter.
+    pub(crate) fn find_replayed(&self, outputs: &[Output], replayed: &mut Replayed) {
+        let index = self.index.lock();
+        if !index.letters.any_precedes_replay() {
+            return;
+        }
+        for output in outputs {
+            let id = self.id(Position::before(output));
+            if index.letters.before_replay(id).next().is_some() {
+                replayed.0.entry(id.offset).or_default().push((output.route.clone(), output.scope));
+            }
+        }
+    }
+
+    /// Records that these outputs were delivered. The scheduler deletes their dead letters.
+    pub(crate) fn add_replayed(&self, replayed: Replayed) {
+        if replayed.0.is_empty() {
+            return;
+        }
+        let mut known = self.replayed.lock();
+        for (offset, outputs) in replayed.0 {
+            known.0.entry(offset).or_default().extend(outputs);
+        }
+        self.chores.notify_one();
+    }
+
+    /// Both steps at once, for outputs from the log that have just been delivered.
+    pub(crate) fn delivered(&self, outputs: &[Output]) {
+        let mut replayed = Replayed::default();
+        self.find_replayed(outputs, &mut replayed);
+        self.add_replayed(replayed);
+    }
+
+    /// Deletes the letters that stand for the recorded outputs.
+    pub(crate) async fn settle(&self) -> Result<(), HubError> {
+        let replayed = std::mem::take(&mut *self.replayed.lock());
+        let outcome = self.delete_replayed(&replayed).await;
+        if outcome.is_err() {
+            self.add_replayed(replayed);
+        }
+        outcome
+    }
+
+    async fn delete_replayed(&self, replayed: &Replayed) -> Result<(), HubError> {
+        let mut deletions = Vec::new();
+        for (offset, outputs) in &replayed.0 {
+            let record = self.id(Position::at(*offset));
+            let ids: Vec<ParkedId> = self.index.lock().letters.before_replay(record).collect();
+            for id in ids {
+                let Versioned { version, value: Some(letter) } = self.get(id).await? else { continue };
+                if !letter.is_held
+                    && letter.offset == Some(*offset)
+                    && letter.precedes(self.generation)
+                    && outputs.iter().any(|(route, scope)| letter.stands_for(route, *scope))
+                {
+                    deletions.push(Change { id, version, parked: None });
+                }
+                if deletions.len() == BULK_DOCUMENTS {
+                    self.change(std::mem::take(&mut deletions)).await?;
+                }
+            }
+        }
+        self.change(deletions).await.map(drop)
+    }
+}

@@ -1,0 +1,50 @@
+//! The endpoints as readers, for which retention by time waits.
+
+use fleetline_runtime::cursor::Start;
+use fleetline_runtime::readers::{Reader, Readers};
+use fleetline_runtime::{Codec, Table};
+use fleetline_types::Offset;
+
+use super::*;
+use crate::service::Delivery;
+
+/// The readers of a partition, as a service knows them that has never run.
+async fn readers(world: &World, partition: PartitionId) -> Vec<Reader> {
+    Delivery::new(world.hub.node(1), DeliveryOptions::default()).of_partition(partition).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_reads_the_partitions_of_its_routes_before_it_has_started() {
+    let world = World::on(memory_hub(1, 1), 0, DeliveryOptions::default());
+    let stream = world.hub.create_stream("orders", 1).partition(0).unwrap();
+    let created = Start::At(TimestampMs(world.hub.now_ms()));
+    world.configure(routing(json!({ "window": "1m", "select": "SUM($body) AS n" })));
+    let backlogs = Table::new("route/backlog/", Codec::TEXT);
+    for (key, offset) in [("out/a", 5), ("out/b", 3), ("deleted/a", 1)] {
+        let backlog = json!({ "sender": key, "offset": offset, "index": 0, "end": 9, "messages": 2 });
+        backlogs.upsert(&*world.hub.node(1), PartitionId(0), key, &backlog.to_string()).await.unwrap();
+    }
+    let [reader] = &readers(&world, PartitionId(0)).await[..] else { panic!("one reader") };
+    assert_eq!((reader.name.as_str(), reader.earlier), ("out", Some(Offset(3))));
+    assert_eq!(reader.lookback, Duration::from_secs(60));
+    assert!(reader.groups[0].starts_with("$route/out/"));
+    assert!(matches!((reader.start, created), (Start::At(start), Start::At(created)) if start <= created));
+    for unread in [stream, PartitionId::of_topics(0)] {
+        assert_eq!(readers(&world, unread).await, []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_keeps_its_backlog_without_its_route_until_it_is_deleted() {
+    let mock = Mock::new(Limits::default());
+    let world = world_with(&mock, 1, 1);
+    let mut setting = routing(json!({}));
+    world.configure(setting.clone());
+    send(&world.hub, "d", "1");
+    mock.expect(&["1"]).await;
+    setting["routes"] = json!([]);
+    world.configure(setting);
+    assert_eq!(readers(&world, PartitionId(0)).await.len(), 1);
+    world.configure(json!({}));
+    assert_eq!(readers(&world, PartitionId(0)).await, []);
+}
