@@ -120,7 +120,7 @@ impl Policy {
 }
 
 /// Whether a device ID matches one of the patterns. An empty list matches every device.
-pub(crate) fn covers(patterns: &[String], device: &str) -> bool {
+pub fn covers(patterns: &[String], device: &str) -> bool {
     let fits = |pattern: &String| match pattern.strip_suffix('*') {
         Some(prefix) => device.starts_with(prefix),
         None => device == pattern,

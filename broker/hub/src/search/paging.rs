@@ -81,7 +81,9 @@ pub(super) async fn of_rows(
                     return Ok(page.finish());
                 }
                 let Some(next) = found.next else { break };
-                if found.is_exhausted && Instant::now() >= deadline {
+                // With several rows, the next page starts at the last of them.
+                let can_stop = page.rows.len() > 1 || run.may_reveal(&next);
+                if found.is_exhausted && can_stop && Instant::now() >= deadline {
                     return page.interrupt(statement, partition, next);
                 }
                 found = run.ask(partition, next, page.missing(), found.is_exhausted).await?;

@@ -5,8 +5,9 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_access::policy::covers;
 use fleetline_devices::search::{Found, Output, Search};
-use fleetline_devices::{ErrorReply, Request};
+use fleetline_devices::{DeviceKey, ErrorReply, Request};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_twins::query::{GroupError, Groups, Statement, Table};
 use fleetline_types::{PartitionId, partition_of_key};
@@ -135,6 +136,11 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Whether a continuation token may have this row key. A scan can stop at a device that a limited caller may not see.
+    pub(super) fn may_reveal(&self, key: &[u8]) -> bool {
+        is_visible(&self.request, key)
+    }
+
     /// Adds the statistics to the page.
     pub(super) fn finish(self, page: QueryPage) -> QueryPage {
         let (plans, examined) = self.statistics.into_inner();
@@ -142,7 +148,27 @@ impl<'a> Run<'a> {
     }
 }
 
+fn is_visible(search: &Search, key: &[u8]) -> bool {
+    // The key of a job's result starts with the job's number.
+    let start = if search.jobs.is_empty() { 0 } else { size_of::<u64>() };
+    let identity = key.get(start..).and_then(DeviceKey::from_row_key);
+    search.devices.is_empty() || identity.is_some_and(|identity| covers(&search.devices, &identity.device))
+}
+
 /// A refusal that the caller can avoid by changing the query.
 pub(super) fn invalid(reason: impl Display) -> AskError {
     AskError::Refused(ErrorReply { code: ErrorCode::ArgumentInvalid.number(), text: reason.to_string() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_of_a_limited_caller_stops_only_at_its_own_devices() {
+        let limited = Search { devices: vec!["plant-*".to_owned()], ..Search::default() };
+        let keys: [&[u8]; 3] = [b"plant-1", b"plant-1\0module", b"other"];
+        assert_eq!(keys.map(|key| is_visible(&limited, key)), [true, true, false]);
+        assert!(is_visible(&Search::default(), b"other"));
+    }
 }
