@@ -242,6 +242,13 @@ impl CreateMqttClientArgs {
         let kept = before.filter(|_| !self.replace);
         let mut client = kept.cloned().unwrap_or_default();
         if kept.is_none() && self.publish.is_empty() && self.subscribe.is_empty() {
+            if self.name.contains('/') {
+                return Err(CliError::Usage(format!(
+                    "the default topics of {} would lie among another name's topics, so nothing was changed\nhint: give \
+                     --publish or --subscribe",
+                    escape::line(&self.name)
+                )));
+            }
             client.rules = own_topics();
         }
         for part in &self.clear {
@@ -437,6 +444,21 @@ mod tests {
         assert_eq!(lists("create pump"), ["clients/%u/#"; 2]);
         assert_eq!(lists("create pump --subscribe #"), ["", "#"]);
         assert_eq!(lists("create pump --clear publish,subscribe"), ["", ""]);
+    }
+
+    #[test]
+    fn a_name_with_a_slash_gets_no_default_topics() {
+        let ClientCommand::Create(args) = parse("create site/a") else { panic!() };
+        assert!(args.applied_to(None).unwrap_err().to_string().contains("another name's topics"));
+        assert_eq!(applied(None, "create site/a --publish x").rules.publish, ["x"]);
+    }
+
+    #[test]
+    fn a_wider_or_narrower_filter_is_only_a_gain_or_only_a_loss() {
+        let [narrow, wide] =
+            ["a/x", "a/#"].map(|filter| applied(None, &format!("create pump --publish {filter}")));
+        assert_eq!(wide.changes_from(&narrow), ["gets the permission to publish to a/#"]);
+        assert_eq!(narrow.changes_from(&wide), ["loses the permission to publish to a/#, except for a/x"]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fleetline_acl::Rules;
+use fleetline_topics::matching::covers;
 use http::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -14,6 +15,7 @@ use crate::rest::{Call, Rest};
 const PASSWORD_BYTES: usize = 18;
 /// The topics of a new client that is given no permissions.
 const OWN_TOPICS: &str = "clients/%u/#";
+const LOSES: &str = "loses";
 
 /// A client without its password, which the hub never shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,38 +76,53 @@ impl Client {
         body
     }
 
-    /// Everything that defines what the client may do, as phrases.
-    fn facts(&self) -> Vec<String> {
+    /// The lists of topic filters, each with the phrase for its items.
+    fn filters(&self) -> [(&'static str, &Vec<String>); 4] {
         let Rules { publish, subscribe, deny_publish, deny_subscribe } = &self.rules;
-        let lists = [
+        [
             ("the permission to publish to", publish),
             ("the permission to subscribe to", subscribe),
             ("the rule that denies publishing to", deny_publish),
             ("the rule that denies receiving", deny_subscribe),
-            ("the certificate", &self.thumbprints),
-        ];
-        let listed = lists
-            .into_iter()
-            .flat_map(|(what, items)| items.iter().map(move |item| format!("{what} {item}")));
+        ]
+    }
+
+    /// The logins and attributes, as phrases.
+    fn facts(&self) -> Vec<String> {
+        let certificates = self.thumbprints.iter().map(|thumbprint| format!("the certificate {thumbprint}"));
         let flags =
             [(self.by_authority, "the login by CA certificate"), (self.by_token, "the login by token")];
         let flags = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, what)| what.to_owned());
         let attributes = self.attributes.iter().map(|(name, value)| format!("the attribute {name}={value}"));
-        listed.chain(flags).chain(attributes).collect()
+        certificates.chain(flags).chain(attributes).collect()
+    }
+
+    /// What this client has and `other` lacks, as phrases that start with `verb`.
+    fn surplus(&self, other: &Client, verb: &str) -> Vec<String> {
+        let mut phrases = Vec::new();
+        for ((what, own), (_, others)) in self.filters().into_iter().zip(other.filters()) {
+            for filter in own.iter().filter(|filter| !others.iter().any(|outer| covers(outer, filter))) {
+                let kept = others.iter().filter(|inner| verb == LOSES && covers(filter, inner));
+                let kept = kept.map(String::as_str).collect::<Vec<_>>().join(", ");
+                let rest = if kept.is_empty() { kept } else { format!(", except for {kept}") };
+                phrases.push(format!("{verb} {what} {filter}{rest}"));
+            }
+        }
+        let known = other.facts();
+        let facts = self.facts().into_iter().filter(|fact| !known.contains(fact));
+        phrases.extend(facts.map(|fact| format!("{verb} {fact}")));
+        phrases
     }
 
     /// How this client differs from `before`, as phrases that follow its name.
     pub(super) fn changes_from(&self, before: &Client) -> Vec<String> {
-        let old = before.facts();
-        let new = self.facts();
-        let lost = old.iter().filter(|fact| !new.contains(fact)).map(|fact| format!("loses {fact}"));
-        let gained = new.iter().filter(|fact| !old.contains(fact)).map(|fact| format!("gets {fact}"));
+        let (lost, gained) = (before.surplus(self, LOSES), self.surplus(before, "gets"));
         let state = match (before.disabled, self.disabled) {
             (true, false) => Some("was disabled, and is enabled now"),
             (true, true) => Some("stays disabled"),
             (false, true) => Some("is disabled now"),
             (false, false) => None,
         };
-        lost.chain(gained).chain(state.map(str::to_owned)).collect()
+        lost.into_iter().chain(gained).chain(state.map(str::to_owned)).collect()
     }
 }

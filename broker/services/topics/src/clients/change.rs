@@ -188,7 +188,11 @@ impl Clients {
         waits: bool,
     ) -> Result<Changed, TopicsError> {
         let hashed = match change.as_ref().and_then(|change| change.password.as_deref()) {
-            Some(password) => self.hash_in_background(password).await?,
+            // A new hash would have another salt, and would disconnect the client.
+            Some(password) => match self.find(name).await?.filter(|row| !row.password.is_empty()) {
+                Some(row) if self.is_password(&row.password, password).await => row.password,
+                _ => self.hash_in_background(password).await?,
+            },
             None => String::new(),
         };
         let hash = change.as_ref().map(|change| change.new_hash(|_| hashed));
