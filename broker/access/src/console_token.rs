@@ -5,6 +5,8 @@
 //! itself from a connection string, or the CLI does. A user who has signed in with OIDC presents a session token instead
 //! ([`crate::oidc::session`]).
 //!
+//! The token in a link also has the claim `setting`, the version of the setting `oidc`. So the link ends with the users' sessions.
+//!
 //! The same keys sign SAS tokens. Neither token can pass as the other, because only the signed text of a SAS token contains a
 //! line break.
 
@@ -70,6 +72,7 @@ struct Claims {
     sub: String,
     exp: u64,
     nbf: Option<u64>,
+    setting: Option<u64>,
 }
 
 /// Verifies a console token. The caller is never told why a token is invalid.
@@ -92,7 +95,8 @@ pub fn verify(token: &str, settings: &dyn AccessSettings, now_secs: u64) -> Opti
     let skew = CLOCK_SKEW.as_secs();
     let is_current = now_secs < claims.exp
         && claims.exp <= now_secs.saturating_add(TOKEN_TTL_MAX.as_secs() + skew)
-        && claims.nbf.is_none_or(|from| from <= now_secs.saturating_add(skew));
+        && claims.nbf.is_none_or(|from| from <= now_secs.saturating_add(skew))
+        && claims.setting.is_none_or(|version| version == settings.versions().sign_in);
     (is_current && claims.aud == AUDIENCE)
         .then(|| ConsoleSession { principal: Principal::of_policy(&claims.sub, policy), expires: claims.exp })
 }
@@ -180,6 +184,15 @@ mod tests {
         let empty = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b""), signed.as_bytes());
         let with_empty_key = format!("{signed}.{}", URL_SAFE_NO_PAD.encode(empty));
         assert!(verify(&with_empty_key, &emptied, NOW).is_none(), "an empty key signs nothing");
+    }
+
+    #[test]
+    fn a_link_ends_with_the_sessions_of_users() {
+        let claims = json!({ "aud": AUDIENCE, "sub": "service", "exp": NOW + 60, "setting": 3 });
+        let token = forge(json!({ "alg": "HS256" }), claims);
+        let is_valid =
+            |sign_in_version| verify(&token, &TestSettings { sign_in_version, ..settings() }, NOW).is_some();
+        assert_eq!([3, 4].map(is_valid), [true, false]);
     }
 
     /// The requirements on a token's claims and header.

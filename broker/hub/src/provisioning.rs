@@ -23,6 +23,9 @@ pub const HANDOVER_PROBE: &str = "fleetline-handover-probe-7f3c9a41d2e85b60";
 /// The text of the error `DeviceNotFound` for [`HANDOVER_PROBE`]. Neither constant may ever change.
 pub const HANDOVER_ANNOUNCEMENT: &str = "this hub supports handovers";
 
+/// The prefix of the documents that record registrations, by lower-case registration ID.
+pub const REGISTRATIONS_PREFIX: &str = "dps/r/";
+
 /// A device that wants to register. Nothing about it has been verified.
 #[derive(Clone)]
 pub struct Registrant {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use fleetline_health::Finding;
 use fleetline_http_frontend::{HttpContext, PeerInfo};
+use fleetline_types::Feature;
 use tokio::io::DuplexStream;
 
 use crate::health::issues::Health;
@@ -41,6 +42,11 @@ impl LocalApi {
             "HostName={};SharedAccessKeyName={name};SharedAccessKey={}",
             settings.host_name, policy.primary_key
         ))
+    }
+
+    /// Whether the cluster's feature level lets the hub record what a file has applied.
+    pub fn records_digests(&self) -> bool {
+        self.http.gateway.hub.supports(Feature::HubFileDigests)
     }
 
     /// Replaces the health issues of this node's hub file.

@@ -3,10 +3,12 @@
 //! Each such resource has a document. The document is written after the resource, so a crash can leave a
 //! resource that is never pruned, but no claim on a resource that somebody else creates later.
 
+pub mod applied;
 pub mod listings;
 #[cfg(test)]
 mod samples;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +30,7 @@ pub const LEASE: Table<u64> = Table::new("apply/lease", Codec::json());
 pub const DOCUMENTS: &[DocumentKind] = &[
     CLAIMS.after_restore(AfterRestore::FollowNewer(follow_newer)),
     listings::LISTINGS.after_restore(AfterRestore::Keep),
+    applied::APPLIED.after_restore(AfterRestore::Keep),
     LEASE.after_restore(AfterRestore::Delete),
 ];
 
@@ -121,6 +124,24 @@ pub async fn for_each(
         }
     }
     Ok(())
+}
+
+/// All documents of a table, by section and key.
+async fn by_section<T>(
+    devices: &dyn DeviceHub,
+    table: Table<T>,
+) -> Result<BTreeMap<String, BTreeMap<String, T>>, AskError> {
+    let mut sections: BTreeMap<String, BTreeMap<String, T>> = BTreeMap::new();
+    for partition in (0..devices.partitions()).map(PartitionId) {
+        let mut scan = table.scan(devices, partition, "").retries(RETRIES);
+        while let Some(page) = scan.next_page().await? {
+            for entry in page {
+                let (section, key) = entry.key.split_once('/').unwrap_or_default();
+                sections.entry(section.to_owned()).or_default().insert(key.to_owned(), entry.value);
+            }
+        }
+    }
+    Ok(sections)
 }
 
 /// A restore takes policies and credentials from the newest backup. Without an identity, such an entry may be one that somebody

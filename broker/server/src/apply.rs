@@ -7,6 +7,7 @@
 //! 1. On a restart, readiness never waits for a partition that stays unavailable. The file is then applied later.
 //! 2. A restarted node keeps running if the hub rejects the file, because the cluster needs its replicas.
 //! 3. Nothing is pruned. A node that restarts with an older file would delete what a newer file has created.
+//! 4. A start writes only the values that the file has changed, so it undoes no revocation. Health names the other differences.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,8 +20,12 @@ use tokio::time::{Instant, sleep};
 
 /// How often the node's own state is checked while it starts.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often a file with outdated lines is checked for an edit.
+/// How often a file with notices is checked for an edit.
 const EDIT_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest time between two comparisons of an unchanged file that has notices.
+const COMPARE_INTERVAL_MAX: Duration = Duration::from_secs(300);
+/// The differences that a notice names.
+const DIFFERENCES_NAMED_MAX: usize = 20;
 /// The shortest and the longest pause between two attempts.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 /// How long transient errors may keep a restarted node from being ready.
@@ -34,8 +39,10 @@ pub struct Startup {
     is_first_start: bool,
     /// The file for the first attempt. Later attempts read it again, because it may have been corrected.
     file: Option<LoadedFile>,
-    /// Whether the hub has found outdated lines when it last read the file.
-    is_outdated: bool,
+    /// The applied file, while the hub's feature level keeps it from storing the file's digests.
+    unrecorded: Option<LoadedFile>,
+    /// Whether the last comparison has found outdated lines or differences.
+    has_notices: bool,
 }
 
 /// Reads and checks the node's hub file, if it has one. Call it before the node joins or creates a cluster.
@@ -60,7 +67,8 @@ pub async fn prepare(config: &NodeConfig) -> Result<Option<Startup>, CliError> {
         allows_short_keys: config.apply_allow_short_keys,
         is_first_start,
         file: Some(file),
-        is_outdated: false,
+        unrecorded: None,
+        has_notices: false,
     }))
 }
 
@@ -83,25 +91,37 @@ impl Startup {
             sleep(START_POLL_INTERVAL).await;
         }
         retry(self.is_first_start, async || self.attempt(api).await, || api.release_readiness()).await?;
-        self.follow_edits(api).await;
+        self.follow(api).await;
         Ok(())
     }
 
     async fn attempt(&mut self, api: &LocalApi) -> Result<(), ApplyError> {
-        let mut rest = connect(api)?;
         let mut file = match self.file.take() {
             Some(file) => file,
             None => LoadedFile::read(&self.path).await?,
         };
-        file.apply(&mut rest, &self.options(), |report, warnings| {
+        let is_recorded = api.records_digests();
+        file.apply(&mut connect(api)?, &self.options().at_start(), |report, warnings| {
             for warning in warnings {
                 tracing::warn!("hub file: {warning}");
             }
             tracing::info!(file = %self.path.display(), "hub file: {}", summary(report, false));
         })
         .await?;
-        self.report_outdated(api, &file);
-        file.wait_for_keys(&self.data.join("client")).await;
+        // The file may have replaced the key of the first connection.
+        match self.report(api, &mut file).await {
+            Ok(differences) => {
+                if !differences.is_empty() {
+                    tracing::warn!("hub file: {}", describe_differences(&differences));
+                }
+                file.wait_for_keys(&self.data.join("client"), &differences).await;
+            }
+            Err(error) => {
+                tracing::warn!("the hub file is applied, and will be compared with the hub later: {error}");
+                self.has_notices = true;
+            }
+        }
+        self.unrecorded = (!is_recorded).then_some(file);
         Ok(())
     }
 
@@ -110,47 +130,85 @@ impl Startup {
         ApplyOptions::new(self.data.clone()).allow_short_keys(self.allows_short_keys)
     }
 
-    /// Updates the notices whenever the file changes, until it has no outdated line. An edit therefore needs no restart.
-    async fn follow_edits(&mut self, api: &LocalApi) {
+    /// Updates the notices until there are none, so that neither an edit nor `fleetline apply` needs a restart. Also has the hub
+    /// record the applied file once the feature level allows that.
+    async fn follow(&mut self, api: &LocalApi) {
         let mut checked = None;
-        while self.is_outdated {
+        let (mut pause, mut due) = (EDIT_POLL_INTERVAL, Instant::now());
+        while self.has_notices || self.unrecorded.is_some() {
             sleep(EDIT_POLL_INTERVAL).await;
+            if let Err(error) = self.record(api).await {
+                tracing::warn!("the digests of the hub file are not stored yet: {error}");
+            }
             let content = tokio::fs::read(&self.path).await.ok();
-            if content == checked {
+            if !self.has_notices || (content == checked && Instant::now() < due) {
                 continue;
             }
             match self.check_again(api).await {
-                Ok(()) => checked = content,
+                Ok(()) => {}
                 Err(ApplyError::Rejected(error)) => {
-                    tracing::warn!("the edited hub file would be rejected: {error}");
-                    checked = content;
+                    tracing::warn!("the edited hub file would be rejected: {error}")
                 }
                 Err(ApplyError::Transient(error)) => {
-                    tracing::debug!(%error, "the hub file can't be checked now")
+                    tracing::debug!(%error, "the hub file can't be checked now");
+                    continue;
                 }
             }
+            // A comparison reads every entry of the file, and wakes every partition.
+            (checked, due) = (content, Instant::now() + pause);
+            pause = (pause * 2).min(COMPARE_INTERVAL_MAX);
         }
+    }
+
+    async fn record(&mut self, api: &LocalApi) -> Result<(), ApplyError> {
+        let options = self.options().record_start();
+        if let Some(file) = self.unrecorded.as_mut().filter(|_| api.records_digests()) {
+            file.apply(&mut connect(api)?, &options, |_, _| {}).await?;
+            tracing::info!("hub file: its digests are stored");
+            self.unrecorded = None;
+        }
+        Ok(())
     }
 
     async fn check_again(&mut self, api: &LocalApi) -> Result<(), ApplyError> {
         let mut file = LoadedFile::read(&self.path).await?;
-        file.apply(&mut connect(api)?, &self.options().dry_run(), |_, _| {}).await?;
-        self.report_outdated(api, &file);
-        Ok(())
+        self.report(api, &mut file).await.map(drop)
     }
 
-    fn report_outdated(&mut self, api: &LocalApi, file: &LoadedFile) {
+    /// Compares the file with the hub, and replaces the notices. Returns the differences.
+    async fn report(&mut self, api: &LocalApi, file: &mut LoadedFile) -> Result<Vec<String>, ApplyError> {
+        let differences = file.differences(&mut connect(api)?, &self.options()).await?;
         // A file in JSON or in flow style can have several edits in one line.
         let lines = file.outdated().chunk_by(|a, b| a.file == b.file && a.line == b.line);
-        let notices = lines.map(|edits| {
+        let outdated = lines.map(|edits| {
             let subject = format!("{}:{}", edits[0].file, edits[0].line);
             let what = format!("{subject} of the hub file is written for an earlier release");
             let todo = edits.iter().map(|found| found.edit.as_str()).collect::<Vec<_>>().join("; ");
             Finding { subject, ..Finding::new("hub-file-outdated", HealthState::Notice, what, todo) }
         });
-        api.report_hub_file(notices.collect());
-        self.is_outdated = !file.outdated().is_empty();
+        let mut notices: Vec<Finding> = outdated.collect();
+        if !differences.is_empty() {
+            let subject = self.path.display().to_string();
+            let todo = format!(
+                "edit the file to match the hub, or run `fleetline apply {subject}`, which also brings back the file's revoked \
+                 credentials"
+            );
+            let what = describe_differences(&differences);
+            notices.push(Finding {
+                subject,
+                ..Finding::new("hub-file-differs", HealthState::Notice, what, todo)
+            });
+        }
+        self.has_notices = !notices.is_empty();
+        api.report_hub_file(notices);
+        Ok(differences)
     }
+}
+
+fn describe_differences(paths: &[String]) -> String {
+    let (named, more) = paths.split_at(paths.len().min(DIFFERENCES_NAMED_MAX));
+    let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+    format!("the hub differs from its hub file in {}{more}", named.join(", "))
 }
 
 /// A client of this node with the owner's policy.

@@ -47,7 +47,7 @@ fn rows(hub: &Value, context: &ContextArgs) -> impl Iterator<Item = (&'static st
     });
     let event_hubs = format!("event hubs: {EMULATOR_EVENT_HUB}, and hub for the telemetry of devices");
     let event_hubs = emulator.is_some().then_some(event_hubs);
-    let console = console_addresses(context, &HubArgs::default(), CONSOLE_LINK_LIFETIME).ok();
+    let console = console_addresses(context, &HubArgs::default(), CONSOLE_LINK_LIFETIME, None).ok();
     let console = console.filter(|_| service.is_some()).map(|links| links.plain.unwrap_or(links.https));
     let ports = |names: [&str; 4]| {
         let open = ["HTTP", "MQTT", "AMQP", "Kafka"].into_iter().zip(names);

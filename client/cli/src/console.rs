@@ -2,7 +2,7 @@
 //!
 //! The token is a JWT (RFC 7519), signed with `HS256` and the policy's key. `broker/services/console` expects the
 //! audience `console` and the policy's name as the subject. The token is in the URL's fragment, which browsers do not
-//! send.
+//! send. The token names the current version of the setting `oidc`, so that `fleetline hub end-sessions` ends it.
 //!
 //! Invariant: the key itself is never in an address. Not here: the page (`broker/services/console`).
 
@@ -14,12 +14,14 @@ use clap::Args;
 use fleetline_iothub::connection_string::ConnectionString;
 use fleetline_iothub::jwt;
 use fleetline_values::Unit;
+use http::Method;
 use ring::hmac;
 use serde_json::json;
 
 use crate::functions::now_secs;
 use crate::hub::HubArgs;
 use crate::output::Format;
+use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs};
 
 /// The token's audience.
@@ -32,7 +34,7 @@ const AUDIENCE: &str = "console";
   fleetline console --hours 1 --policy service
       The console has the permissions of this policy.
 
-Anyone with the link is signed in until it expires, so don't share it.
+Anyone with the link is signed in until it expires, so don't share it. `fleetline hub end-sessions` ends all links.
 
 If the cluster uses its built-in CA, the browser warns until you import hub-authority.pem from the context directory
 as a trusted CA. On the node's own machine, you can also connect without TLS after starting the node with
@@ -55,8 +57,11 @@ pub struct ConsoleAddresses {
     pub plain: Option<String>,
 }
 
-pub(crate) fn run(context: &ContextArgs, args: &ConsoleArgs, format: Format) -> Result<(), CliError> {
-    let addresses = addresses(context, &args.hub, Duration::from_secs(args.hours * 3600))?;
+pub(crate) async fn run(context: &ContextArgs, args: &ConsoleArgs, format: Format) -> Result<(), CliError> {
+    let mut rest = Rest::new(args.hub.find(context)?);
+    let sign_in = rest.call(Call::new(Method::GET, &["console", "api", "sign-in"])).await?.json()?;
+    let valid = Duration::from_secs(args.hours * 3600);
+    let addresses = addresses(context, &args.hub, valid, sign_in["setting"].as_u64())?;
     if format.print_json(&json!({ "url": addresses.https, "plainUrl": addresses.plain })) {
         return Ok(());
     }
@@ -68,7 +73,8 @@ pub(crate) fn run(context: &ContextArgs, args: &ConsoleArgs, format: Format) -> 
     Ok(())
 }
 
-/// URLs that open the console, signed in with the policy that commands use.
+/// URLs that open the console, signed in with the policy that commands use. They end when the setting `oidc` no longer has
+/// the version `setting`.
 ///
 /// # Errors
 /// When there is no hub to be found, or its connection string has no key.
@@ -76,6 +82,7 @@ pub fn addresses(
     context: &ContextArgs,
     args: &HubArgs,
     valid: Duration,
+    setting: Option<u64>,
 ) -> Result<ConsoleAddresses, CliError> {
     let hub = args.find(context)?;
     let text = args.text(&context.context)?;
@@ -86,7 +93,7 @@ pub fn addresses(
                 .to_owned(),
         ));
     };
-    let token = token(policy, key, now_secs().saturating_add(valid.as_secs()))?;
+    let token = token(policy, key, now_secs().saturating_add(valid.as_secs()), setting)?;
     let path = format!("console/#token={token}");
     let plain = args.plain_port(&context.context).map(|port| format!("http://127.0.0.1:{port}/{path}"));
     let port = args.public_https_port(&context.context).unwrap_or(hub.port);
@@ -94,9 +101,12 @@ pub fn addresses(
     Ok(ConsoleAddresses { https: format!("https://{}{port}/{path}", hub.host), plain })
 }
 
-fn token(policy: &str, key: &str, expires: u64) -> Result<String, CliError> {
+fn token(policy: &str, key: &str, expires: u64, setting: Option<u64>) -> Result<String, CliError> {
     let key = STANDARD.decode(key.trim()).map_err(|_| CliError::Usage("the key is not base64".to_owned()))?;
-    let claims = json!({ "aud": AUDIENCE, "exp": expires, "sub": policy });
+    let mut claims = json!({ "aud": AUDIENCE, "exp": expires, "sub": policy });
+    if let Some(version) = setting {
+        claims["setting"] = version.into();
+    }
     Ok(jwt::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), &claims))
 }
 
@@ -122,7 +132,7 @@ mod tests {
     /// The token that Python's hmac and base64 make of the same claims.
     #[test]
     fn tokens() {
-        let found = token("iothubowner", "c2VjcmV0", 1_700_000_000).unwrap();
+        let found = token("iothubowner", "c2VjcmV0", 1_700_000_000, None).unwrap();
         let (signed, signature) = found.rsplit_once('.').unwrap();
         let (head, claims) = signed.split_once('.').unwrap();
         let json =
@@ -130,7 +140,11 @@ mod tests {
         assert_eq!(json(head), json!({"alg": "HS256", "typ": "JWT"}));
         assert_eq!(json(claims), json!({"aud": "console", "exp": 1_700_000_000, "sub": "iothubowner"}));
         assert_eq!(signature, "6EGUVflWeN4gZ_62Hlka856d1Jt5gy5iG0hL1TufZn0");
-        assert!(token("p", "***", 1).is_err());
+        assert!(token("p", "***", 1, None).is_err());
+        assert_eq!(
+            json(token("p", "c2VjcmV0", 1, Some(3)).unwrap().split('.').nth(1).unwrap())["setting"],
+            3
+        );
     }
 
     /// The address is the hub's, with the node's port; one without TLS is there when the node has one.
@@ -139,7 +153,7 @@ mod tests {
         let hour = Duration::from_secs(3600);
         let of = |ports: Value| {
             let (_folder, context) = folder(ports);
-            addresses(&context, &HubArgs::default(), hour).unwrap()
+            addresses(&context, &HubArgs::default(), hour, None).unwrap()
         };
         let both = of(json!({"https": 8443, "httpPlain": 8088}));
         assert!(both.https.starts_with("https://hub:8443/console/#token=e"), "{both:?}");
@@ -154,10 +168,10 @@ mod tests {
     fn other_hubs() {
         let (_folder, context) = folder(json!({"https": 8443, "httpPlain": 8088}));
         let with = |text: &str| HubArgs { connection_string: Some(text.to_owned()), ..HubArgs::default() };
-        let found = addresses(&context, &with(TEXT), Duration::from_secs(60)).unwrap();
+        let found = addresses(&context, &with(TEXT), Duration::from_secs(60), None).unwrap();
         assert!(found.https.starts_with("https://hub/console/") && found.plain.is_none());
         let token = "HostName=hub;SharedAccessSignature=SharedAccessSignature sr=hub&sig=a&se=1&skn=p";
-        let error = addresses(&context, &with(token), Duration::from_secs(60)).unwrap_err();
+        let error = addresses(&context, &with(token), Duration::from_secs(60), None).unwrap_err();
         assert!(error.to_string().contains("policy's key"), "{error}");
     }
 }

@@ -84,7 +84,9 @@ enum DeviceCommand {
       Disconnects the device immediately.
   fleetline device update thermostat-7 --rotate-key
       Prints the new connection string. The current primary key becomes the secondary key, so the device
-      stays connected. An IoT Edge gateway has to reconnect for its modules and child devices.")]
+      stays connected. An IoT Edge gateway has to reconnect for its modules and child devices.
+  fleetline device update thermostat-7 --rotate-key --stolen
+      Replaces both keys and the credentials of all modules, and ends their connections and uploads.")]
     Update(UpdateArgs),
     /// Deletes devices with their modules and twins, and purges their waiting messages.
     #[command(after_help = "Example: fleetline device delete thermostat-7 thermostat-8")]

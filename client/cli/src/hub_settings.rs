@@ -67,7 +67,7 @@ pub enum HubNounCommand {
   fleetline hub permissions --all --policy auditor
       Other credentials than your own need the action audit/read or settings/read. No key is shown.")]
     Permissions(PermissionsArgs),
-    /// Ends the sessions of all users who have signed in with OIDC, and fetches the provider's signing keys again.
+    /// Ends all OIDC sessions and the links of `fleetline console`, and fetches the provider's signing keys again.
     EndSessions,
     /// Lists the devices that currently send the most, with their rates per second.
     #[command(after_help = "Example: fleetline hub top
@@ -76,12 +76,15 @@ pub enum HubNounCommand {
     /// Rotates a policy's key and prints its new connection string.
     #[command(after_help = "Example: fleetline hub rotate-key service
       The current primary key becomes the secondary key, so the old connection string works until the next
-      rotation. If a key was stolen, rotate twice.")]
+      rotation. If a key was stolen, add --stolen.")]
     RotateKey {
         /// The policy.
         // Under the id `policy`, clap would also give the value to the global `--policy`.
         #[arg(id = "rotated_policy", value_name = "POLICY")]
         policy: String,
+        /// Replace both keys at once. That ends their connections, console sessions and links.
+        #[arg(long)]
+        stolen: bool,
     },
 }
 
@@ -182,10 +185,14 @@ async fn execute(
             // Sessions and cached keys are bound to the setting's version.
             let stored = read(rest, &OIDC).await?;
             Channel::Https.store(rest, &OIDC, &stored, false).await?;
-            out("all OIDC sessions have ended".to_owned());
+            out("all OIDC sessions and console links have ended".to_owned());
         }
         Top => out(top_senders(rest, format).await?),
-        RotateKey { policy } => out(format.single("connectionString", &rotate_key(rest, &policy).await?)),
+        RotateKey { policy, stolen: true } => out(revoke_keys(rest, &policy, format).await?),
+        RotateKey { policy, stolen: false } => {
+            out(format.single("connectionString", &rotate_key(rest, &policy).await?));
+            progress!("the old key stays valid as the secondary key\nhint: if it was stolen, add --stolen");
+        }
         Settings(HubSettingsCommand::List) if format.is_json() => {
             let mut rows = Vec::new();
             for setting in SETTINGS {
@@ -548,7 +555,32 @@ async fn rotate_key(rest: &mut Rest, name: &str) -> Result<String, CliError> {
     }
     rest.call(Call::new(Method::PUT, &place(setting)).json(&value).if_match(&version.to_string())?).await?;
     settled(rest, setting, version + 1).await;
-    Ok(format!("HostName={};SharedAccessKeyName={name};SharedAccessKey={key}", rest.hub().name))
+    Ok(connection_string(rest, name, &key).await)
+}
+
+/// Has the hub replace both keys of a policy.
+async fn revoke_keys(rest: &mut Rest, name: &str, format: Format) -> Result<String, CliError> {
+    let answer =
+        rest.call(Call::new(Method::POST, &["hub", "policies", name, "revoke-keys"])).await?.json()?;
+    let text = connection_string(rest, name, answer["primaryKey"].as_str().unwrap_or_default()).await;
+    progress!(
+        "both keys of {name} are replaced, and their connections, console sessions and links have ended"
+    );
+    for line in answer["remaining"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        progress!("note: {}", escape::line(line));
+    }
+    progress!(
+        "hint: `fleetline audit --since 30d` shows what the policy has changed, and which keys it has read"
+    );
+    Ok(format.text_or_json(&text, &json!({ "connectionString": text, "remaining": answer["remaining"] })))
+}
+
+/// The connection string with a policy's new key, once the next command can sign with that key.
+async fn connection_string(rest: &Rest, name: &str, key: &str) -> String {
+    if let Some(context) = &rest.hub().context {
+        crate::context_keys::wait(context, &[(name, key)]).await;
+    }
+    format!("HostName={};SharedAccessKeyName={name};SharedAccessKey={key}", rest.hub().name)
 }
 
 /// Describes a setting's schema for the terminal.

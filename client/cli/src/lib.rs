@@ -32,6 +32,7 @@ mod configurations;
 mod console;
 mod consumer_groups;
 mod context;
+mod context_keys;
 mod csv_table;
 mod device;
 mod enroll;
@@ -167,7 +168,7 @@ pub async fn hub(context: &ContextArgs, command: HubCommand, format: Format) -> 
         HubCommand::Hub(args) => hub_settings::run(context, args, format).await,
         HubCommand::Signalr(args) => signalr::run(context, &args, format),
         HubCommand::Mqtt(args) => mqtt::run(context, args, format).await,
-        HubCommand::Console(args) => console::run(context, &args, format),
+        HubCommand::Console(args) => console::run(context, &args, format).await,
         HubCommand::Audit(args) => audit::run(context, &args).await,
         HubCommand::Client(command) => client_certificates::run(context, command, format).await,
         HubCommand::Enroll(args) => enroll::run(context, args, format).await,

@@ -5,7 +5,7 @@
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 21] = [
+const NOTICES: [&str; 22] = [
     // Advice about the configuration.
     "access-converted",
     "called-by-other-cluster",
@@ -13,6 +13,7 @@ const NOTICES: [&str; 21] = [
     "device-authority-ends",
     "device-authority-inactive",
     "function-binding-outdated",
+    "hub-file-differs",
     "hub-file-outdated",
     "memory-tight",
     "no-room-for-rebuild",

@@ -18,7 +18,7 @@ mod tests;
 use serde_json::{Value, json};
 
 pub use self::difference::{difference, exported};
-pub use self::entries::{merge, split};
+pub use self::entries::{merge, replace_entries, split};
 pub use self::report::{
     Change, ChangeAction, EntryName, ExportPage, Failure, FieldChange, FileProblem, Report,
 };

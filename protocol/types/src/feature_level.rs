@@ -112,6 +112,8 @@ pub enum Feature {
     // Level 6
     /// `{$body.NAME}` in the binding expressions of functions.
     BodyExpressions,
+    /// The hub records digests of the values that hub files have applied.
+    HubFileDigests,
     /// Documents count the records that the hub's own readers have missed. A full partition accepts them.
     StoredLosses,
     /// A single cloud-to-device message can be withdrawn. Deleting an identity purges its messages, and keeps its feedback.
@@ -174,6 +176,7 @@ impl Feature {
             Feature::CommandWithdrawal
             | Feature::RetentionSetting
             | Feature::BodyExpressions
+            | Feature::HubFileDigests
             | Feature::StoredLosses
             | Feature::ExplicitAccess
             | Feature::WholeDeadLetters => 6,

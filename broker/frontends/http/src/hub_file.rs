@@ -8,11 +8,14 @@
 //! 1. A file with any problem changes nothing, and a file without a difference writes no resource.
 //! 2. The caller needs the actions of each section's own routes, so a file can't bypass an excluded action.
 //! 3. Applying is not atomic. After a failure, applying the same file again makes the remaining changes.
+//! 4. A starting node's file writes only the values that the file has changed (`start`).
 //!
 //! Not here: the sections' declarations (`fleetline_settings::hub_file`), and the resources of other services.
 
+mod changed_values;
 mod configured;
 mod credentials;
+mod digests;
 mod execution;
 mod export;
 mod identities;
@@ -23,6 +26,7 @@ mod planning;
 mod registry_passwords;
 mod request;
 mod settings;
+mod start;
 mod streams;
 
 use std::sync::Arc;
@@ -108,7 +112,7 @@ impl HubFileApi {
         let file = File::read(&mut request).await?;
         let mut context = self.context(&request, file.allows_short_keys).await?;
         context.principal = context.current_caller().await?;
-        let mut planned = planning::plan(&context, file).await?;
+        let mut planned = planning::plan(&context, file, writes).await?;
         let mut warnings = std::mem::take(&mut planned.warnings);
         let (adopted, leftovers) = (planned.tracking.adoptions.len(), planned.tracking.leftovers);
         let access = std::mem::take(&mut planned.access);
@@ -126,6 +130,7 @@ impl HubFileApi {
             let work = async {
                 context.cluster.latest_settings().await?;
                 context.confirm_caller().await?;
+                planned.history.confirm(&context).await?;
                 Ok::<_, RestError>(execution::run(&context, planned).await)
             };
             lease::hold(&*context.devices, work).await?

@@ -14,6 +14,7 @@ mod methods;
 mod query;
 mod settings;
 mod statistics;
+mod stolen_keys;
 mod twins;
 mod waiting_commands;
 

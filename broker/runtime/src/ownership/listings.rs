@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
-use fleetline_types::PartitionId;
 
 use super::{RETRIES, locate};
 use crate::codec::Codec;
@@ -47,17 +46,7 @@ pub async fn set(
 /// # Errors
 /// A partition doesn't answer.
 pub async fn all(devices: &dyn DeviceHub) -> Result<BTreeMap<String, BTreeMap<String, Listers>>, AskError> {
-    let mut sections: BTreeMap<String, BTreeMap<String, Listers>> = BTreeMap::new();
-    for partition in (0..devices.partitions()).map(PartitionId) {
-        let mut scan = LISTINGS.scan(devices, partition, "").retries(RETRIES);
-        while let Some(page) = scan.next_page().await? {
-            for entry in page {
-                let (section, key) = entry.key.split_once('/').unwrap_or_default();
-                sections.entry(section.to_owned()).or_default().insert(key.to_owned(), entry.value);
-            }
-        }
-    }
-    Ok(sections)
+    super::by_section(devices, LISTINGS).await
 }
 
 #[cfg(test)]

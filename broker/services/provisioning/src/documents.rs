@@ -8,6 +8,7 @@ use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind, Of
 use fleetline_devices::{Parcel, TICKETS_PREFIX};
 use fleetline_dps::enrollment::{Enrollment, InitialTwin, ProvisioningStatus};
 use fleetline_dps::registration::{Operation, RegistrationState, Status};
+use fleetline_hub::provisioning::REGISTRATIONS_PREFIX;
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{PartitionId, partition_of_key};
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::Provisioning;
 
 pub(crate) const ENROLLMENTS: Table<Enrollment> = Table::new("dps/e/", Codec::json());
-pub(crate) const RECORDS: Table<Record> = Table::new("dps/r/", Codec::json());
+pub(crate) const RECORDS: Table<Record> = Table::new(REGISTRATIONS_PREFIX, Codec::json());
 /// The last result that differs from the record.
 pub(crate) const RESULTS: Table<Recent<Operation>> = Table::new("dps/o/", Codec::json());
 /// The storage root key that a TPM has sent for its last challenge.

@@ -67,6 +67,9 @@ pub struct UpdateArgs {
     /// sessions that it holds for its modules and child devices.
     #[arg(long)]
     pub(super) rotate_key: bool,
+    /// With --rotate-key: replace both keys at once, and give all modules new keys.
+    #[arg(long, requires = "rotate_key", conflicts_with_all = ["enable", "disable", "reason"])]
+    pub(super) stolen: bool,
     /// The reason for the status, at most 128 characters.
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,

@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_client::rest::{Authentication, Identity, Target};
 use fleetline_iothub::connection_string::ConnectionString;
+use fleetline_saved::escape;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -155,6 +156,9 @@ async fn last_refusal(rest: &mut Rest, id: &str) -> Option<String> {
 
 /// Updates a device and returns the text to print.
 pub(super) async fn update(rest: &mut Rest, args: &UpdateArgs, format: Format) -> Result<String, CliError> {
+    if args.stolen {
+        return revoke_keys(rest, &args.id, format).await;
+    }
     let mut device = get(rest, &args.id, None).await?;
     let status = match (args.enable, args.disable) {
         (true, _) => Some("enabled"),
@@ -172,10 +176,31 @@ pub(super) async fn update(rest: &mut Rest, args: &UpdateArgs, format: Format) -
         rotate_key(&mut device, new_key()?)?;
     }
     let changed = rest.client().update_identity(&Identity::from(device)).await?.into_json();
+    if args.rotate_key {
+        progress!("the old key stays valid as the secondary key\nhint: if it was stolen, add --stolen");
+    }
     let rotated = args.rotate_key.then(|| connect_by(rest, &changed)).transpose()?;
     let data = json!({ "deviceId": args.id, "status": changed["status"], "connectionString": rotated });
     let text =
         rotated.unwrap_or_else(|| format!("{} is {}", args.id, crate::query::cell(&changed["status"])));
+    Ok(format.text_or_json(&text, &data))
+}
+
+/// Has the hub replace both keys of a device, and the credentials of its modules.
+async fn revoke_keys(rest: &mut Rest, id: &str, format: Format) -> Result<String, CliError> {
+    let answer = rest.call(Call::new(Method::POST, &["hub", "devices", id, "revoke-keys"])).await?.json()?;
+    let keys = json!({ "symmetricKey": { "primaryKey": answer["primaryKey"] } });
+    let text = connect_by(rest, &json!({ "deviceId": id, "authentication": keys }))?;
+    let texts = |name: &str| answer[name].as_array().into_iter().flatten().filter_map(Value::as_str);
+    progress!("both keys of {id} are replaced, and their connections and uploads have ended");
+    for module in texts("modules") {
+        progress!("the module {} has new keys: delete it if it isn't yours", escape::line(module));
+    }
+    texts("remaining").for_each(|line| progress!("note: {}", escape::line(line)));
+    let data = json!({
+        "deviceId": id, "status": answer["status"], "connectionString": text,
+        "modules": answer["modules"], "remaining": answer["remaining"],
+    });
     Ok(format.text_or_json(&text, &data))
 }
 

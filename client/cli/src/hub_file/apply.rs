@@ -8,10 +8,9 @@ use std::time::Duration;
 use fleetline_hubfile::entry_path;
 use fleetline_saved::escape;
 use fleetline_settings::definitions::policies::POLICIES;
-use fleetline_settings::hub_file::{EntryName, Report};
+use fleetline_settings::hub_file::{Change, ChangeAction, EntryName, Report};
 use http::{Method, StatusCode};
 use serde_json::{Map, Value, json};
-use tokio::time::{Instant, sleep};
 
 use super::parts::{OutdatedLine, Parts};
 use super::sources::{self, SOURCE, blocking};
@@ -23,9 +22,6 @@ use crate::rest::{Call, Rest, refused};
 pub(super) const DEFAULT_OWNER: &str = "default";
 /// The time limit of one request. The hub may have to compile WebAssembly components.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How long a node may take to write new policy keys to its context directory.
-const KEYS_TIMEOUT: Duration = Duration::from_secs(30);
-const KEYS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How a file is applied.
 #[derive(Clone, Debug)]
@@ -35,6 +31,8 @@ pub struct ApplyOptions {
     pub(super) adopt: bool,
     pub(super) forget: bool,
     pub(super) allows_short_keys: bool,
+    /// The request's field `start`.
+    pub(super) start: Option<&'static str>,
     pub(super) owner: String,
     pub(super) scratch: PathBuf,
 }
@@ -48,6 +46,7 @@ impl ApplyOptions {
             adopt: false,
             forget: false,
             allows_short_keys: false,
+            start: None,
             owner: DEFAULT_OWNER.to_owned(),
             scratch,
         }
@@ -57,6 +56,18 @@ impl ApplyOptions {
     #[must_use]
     pub fn allow_short_keys(self, allows_short_keys: bool) -> ApplyOptions {
         ApplyOptions { allows_short_keys, ..self }
+    }
+
+    /// Writes only the values that the file has changed since it was last applied.
+    #[must_use]
+    pub fn at_start(self) -> ApplyOptions {
+        ApplyOptions { start: Some("apply"), ..self }
+    }
+
+    /// Writes no value, and has the hub record that a node has started with the file.
+    #[must_use]
+    pub fn record_start(self) -> ApplyOptions {
+        ApplyOptions { start: Some("record"), ..self }
     }
 
     /// Only compares the file with the hub.
@@ -208,13 +219,40 @@ impl LoadedFile {
         })
     }
 
+    /// The paths at which the hub differs from the file, such as `policies.app.primaryKey`. A path that the file could no longer
+    /// write counts as a difference.
+    ///
+    /// # Errors
+    /// The errors inside the file, or the request that failed.
+    pub async fn differences(
+        &mut self,
+        rest: &mut Rest,
+        options: &ApplyOptions,
+    ) -> Result<Vec<String>, ApplyError> {
+        self.check()?;
+        let report = self.send(rest, &ApplyOptions { dry_run: true, start: None, ..options.clone() }).await?;
+        let mut paths: Vec<String> = report
+            .problems
+            .iter()
+            .map(|found| entry_path(&[&found.section, &found.name, &found.place]))
+            .collect();
+        for Change { section, name, action, fields } in &report.changes {
+            if *action == ChangeAction::Create {
+                paths.push(format!("{} (missing)", entry_path(&[section, name])));
+            } else {
+                paths.extend(fields.iter().map(|field| entry_path(&[section, name, &field.place])));
+            }
+        }
+        Ok(paths)
+    }
+
     async fn send(&mut self, rest: &mut Rest, options: &ApplyOptions) -> Result<Report, ApplyError> {
         let call = if options.dry_run {
             Call::new(Method::POST, &["hub", "plan"]).reads()
         } else {
             Call::new(Method::POST, &["hub", "apply"])
         };
-        let body = json!({
+        let mut body = json!({
             "sections": self.sections,
             "prune": options.prune,
             "owner": options.owner,
@@ -222,6 +260,9 @@ impl LoadedFile {
             "forget": options.forget,
             "allowShortKeys": options.allows_short_keys,
         });
+        if let Some(start) = options.start {
+            body["start"] = start.into();
+        }
         let WithWarnings::<Outcome> { body: Outcome { report, counts, access }, warnings } =
             request(rest, call.json(&body)).await?;
         (self.counts, self.access) = (counts, access);
@@ -243,21 +284,19 @@ impl LoadedFile {
         Ok(())
     }
 
-    /// Waits until a node on this machine has written the file's policy keys to its context directory, so that the next
-    /// command doesn't sign with a replaced key. A copied directory is never updated, and is not waited for.
-    pub async fn wait_for_keys(&self, context: &Path) {
+    /// Waits until a node on this machine has written the file's policy keys to its context directory. It skips the policies
+    /// among these [`LoadedFile::differences`].
+    pub async fn wait_for_keys(&self, context: &Path, differences: &[String]) {
         let policies = self.sections.get(POLICIES.name).and_then(Value::as_object).into_iter().flatten();
-        let keys: Vec<(&String, &str)> =
-            policies.filter_map(|(name, policy)| Some((name, policy["primaryKey"].as_str()?))).collect();
-        let is_stale = || {
-            let written: Value = fleetline_saved::read(context.join("hub.json")).ok()?.parse().ok()?;
-            let text = |name: &str| written["connectionStrings"][name].as_str().unwrap_or_default();
-            Some(keys.iter().any(|(name, key)| !text(name).ends_with(*key)))
+        let is_applied = |name: &str| {
+            let place = entry_path(&[POLICIES.name, name]);
+            let mut rests = differences.iter().filter_map(|path| path.strip_prefix(&place));
+            !rests.any(|rest| rest.is_empty() || rest.starts_with(['.', ' ']))
         };
-        let deadline = Instant::now() + KEYS_TIMEOUT;
-        while context.join("../node.json").exists() && is_stale() == Some(true) && Instant::now() < deadline {
-            sleep(KEYS_POLL_INTERVAL).await;
-        }
+        let keys =
+            policies.filter_map(|(name, policy)| Some((name.as_str(), policy["primaryKey"].as_str()?)));
+        let keys: Vec<(&str, &str)> = keys.filter(|(name, _)| is_applied(name)).collect();
+        crate::context_keys::wait(context, &keys).await;
     }
 }
 

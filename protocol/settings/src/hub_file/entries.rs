@@ -29,6 +29,23 @@ pub fn split(section: &Setting, value: &Value) -> BTreeMap<String, Value> {
     entries
 }
 
+/// Replaces the named entries of a section's value. `None` removes an entry.
+pub fn replace_entries(section: &Setting, value: &mut Value, replacements: &BTreeMap<String, Option<Value>>) {
+    let schema = section.schema();
+    if schema.replace_entries(value, "", replacements) {
+        return;
+    }
+    let Some(fields) = value.as_object_mut() else { return };
+    let plain = replacements.get("");
+    fields.retain(|name, value| {
+        schema.property(name).is_some_and(|field| field.replace_entries(value, name, replacements))
+            || plain.is_none()
+    });
+    if let Some(Some(Value::Object(plain))) = plain {
+        fields.extend(plain.clone());
+    }
+}
+
 /// `current` with the entries and plain fields of `given`, and without the entries in `removed`.
 ///
 /// The given items of a list come first, so that the index in a validation error is the index in the file.
@@ -91,6 +108,40 @@ impl Schema {
         }
         let entry = |mut items: Vec<Value>| if items.len() == 1 { items.remove(0) } else { items.into() };
         Some(groups.into_iter().map(|(name, items)| (name, entry(items))).collect())
+    }
+
+    /// Returns whether this is a map or a keyed list.
+    fn replace_entries(
+        &self,
+        value: &mut Value,
+        path: &str,
+        replacements: &BTreeMap<String, Option<Value>>,
+    ) -> bool {
+        let Some(entries) = self.entries(value, path) else { return false };
+        let replaced =
+            |name: &str, entry: &Value| replacements.get(name).cloned().unwrap_or(Some(entry.clone()));
+        match value {
+            Value::Object(members) => {
+                let member = |(name, entry): (&String, &Value)| {
+                    Some((name.clone(), replaced(&join(path, name), entry)?))
+                };
+                *members = members.iter().filter_map(member).collect();
+            }
+            Value::Array(items) => {
+                let mut seen = BTreeSet::new();
+                let names = items.iter().map(|item| self.item_name(item, path));
+                let names: Vec<String> = names.filter(|name| seen.insert(name.clone())).collect();
+                items.clear();
+                for entry in names.iter().filter_map(|name| replaced(name, entries.get(name)?)) {
+                    match entry {
+                        Value::Array(group) => items.extend(group),
+                        item => items.push(item),
+                    }
+                }
+            }
+            _ => {}
+        }
+        true
     }
 
     fn merged(&self, current: &Value, given: &Value, path: &str, removed: &BTreeSet<String>) -> Value {

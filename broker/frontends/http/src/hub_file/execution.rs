@@ -6,7 +6,7 @@ use fleetline_access::audit::Kind;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
-use fleetline_runtime::ownership::{self, Claim, listings};
+use fleetline_runtime::ownership::{self, Claim, applied, listings};
 use fleetline_runtime::resources::{Entry, ResourceError, ResourceResult, Resources};
 use fleetline_settings::Setting;
 use fleetline_settings::definitions::app_sign_in::APP_SIGN_IN;
@@ -105,6 +105,7 @@ impl Execution<'_> {
                 self.change_setting(section, steps, report)
                     .await
                     .map_err(|error| failure(section, "", error))?;
+                self.write_digests(section).await?;
                 continue;
             };
             let ranks = steps.writes.chunk_by(|one, other| one.rank == other.rank);
@@ -114,6 +115,12 @@ impl Execution<'_> {
                 let results = join_all(writes.iter().map(|write| self.write(&**resources, write))).await;
                 report.unchanged += results.iter().filter(|result| matches!(result, Ok(None))).count() as u64;
                 record(report, section, writes.iter().map(|write| &write.change.name).zip(results))?;
+            }
+            self.write_digests(section).await?;
+        }
+        for section in hub_file::sections() {
+            if !self.planned.steps.contains_key(section.documented_name()) {
+                self.write_digests(section).await?;
             }
         }
         for (section, steps) in sections.into_iter().rev() {
@@ -136,6 +143,28 @@ impl Execution<'_> {
         for name in &names {
             let result = self.prune(&**apps, name).await;
             record(report, &FUNCTION_APPS, [(name, result)].into_iter())?;
+        }
+        Ok(())
+    }
+
+    /// Follows each section at once, so that a start that fails later doesn't write the section again. A full disk is only
+    /// logged, as for the listings.
+    async fn write_digests(&self, section: &Setting) -> Result<(), Failure> {
+        let (devices, name) = (&*self.context.devices, section.documented_name());
+        let Some(records) = self.planned.history.writes.get(name) else { return Ok(()) };
+        for batch in records.chunks(CLAIMS_AT_ONCE) {
+            self.confirm_caller(section).await?;
+            let writes = batch.iter().map(|(key, record)| applied::set(devices, name, key, record.as_ref()));
+            for ((key, _), result) in batch.iter().zip(join_all(writes).await) {
+                if let Err(AskError::Hub(HubError::DiskFull(_))) = result {
+                    tracing::warn!(
+                        section = name,
+                        "a disk is full, so the next start may apply this section again"
+                    );
+                    return Ok(());
+                }
+                result.map_err(|error| failure(section, key, error.into()))?;
+            }
         }
         Ok(())
     }
@@ -203,6 +232,7 @@ impl Execution<'_> {
         let Context { cluster, devices, .. } = self.context;
         for _ in 0..SETTING_ATTEMPTS {
             let snapshot = devices.settings();
+            self.planned.history.confirm_setting(setting, &snapshot.json(setting))?;
             let (value, access) =
                 settings::new_value(self.context, &self.planned.plan, &snapshot, setting, given)
                     .map_err(ResourceError::Invalid)?;
@@ -248,6 +278,8 @@ impl Execution<'_> {
             }
         }
         let Write { change, current, .. } = renewed.as_ref().unwrap_or(planned);
+        let before = current.as_ref().map(|stored| &stored.value);
+        self.planned.history.confirm_entry(kind.section.name, name, before)?;
         let mut value = entry_value(&self.planned.plan, kind.section, name)?;
         if let Some(stored) = current {
             registry_passwords::keep(&mut value, &stored.value);

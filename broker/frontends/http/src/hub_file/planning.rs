@@ -26,6 +26,7 @@ use serde_json::{Value, json};
 use super::kept_values::{REMOVED, is_app};
 use super::leftovers::{Claims, Tracker, Tracking};
 use super::request::{Context, File};
+use super::start::{Comparison, History};
 use super::{registry_passwords, settings};
 use crate::access_change::missing_policies;
 use crate::call::hex;
@@ -41,6 +42,7 @@ pub(super) struct Planned {
     pub(super) access: Vec<String>,
     pub(super) sharing: Vec<Sharing>,
     pub(super) tracking: Tracking,
+    pub(super) history: History,
     /// The work by section. A section without work has no element.
     pub(super) steps: BTreeMap<&'static str, Steps>,
     /// The file's sections that are hub settings.
@@ -72,7 +74,7 @@ pub(super) struct Write {
     needs_upload: bool,
 }
 
-pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestError> {
+pub(super) async fn plan(context: &Context, file: File, writes: bool) -> Result<Planned, RestError> {
     let mode = file.mode();
     let plan = Plan {
         principal: context.principal.clone(),
@@ -89,14 +91,15 @@ pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestE
         access: Vec::new(),
         sharing: Vec::new(),
         tracking: Tracking::default(),
+        history: History::default(),
         steps: BTreeMap::new(),
         settings: BTreeMap::new(),
     };
     let mut named = BTreeMap::new();
-    for (name, text) in file.sections {
-        let migrated = planned.migrate_section(context, &name, text.get());
-        let keys = planned.add_section(context, &name, migrated.as_deref().unwrap_or(text.get()))?;
-        named.insert(name, keys);
+    for (name, text) in &file.sections {
+        let migrated = planned.migrate_section(context, name, text.get());
+        let keys = planned.add_section(context, name, migrated.as_deref().unwrap_or(text.get()))?;
+        named.insert(name.clone(), keys);
     }
     let mut unnamed = Claims::new();
     let mut claims = Claims::new();
@@ -115,6 +118,12 @@ pub(super) async fn plan(context: &Context, file: File) -> Result<Planned, RestE
     .await?;
     let Planned { owner, plan, settings, tracking, .. } = &mut planned;
     Tracker { owner: owner.as_str(), mode, plan, settings, tracking }.run(context, &claims).await?;
+    if writes || file.start.is_some() {
+        let comparison = Comparison::new(context, file.start, plan, settings).await?;
+        planned.history = comparison.run(&file.sections, &tracking.listings).await?;
+        planned.report.unchanged += planned.history.skipped;
+    }
+    drop(file.sections);
     planned.warnings.append(&mut planned.tracking.warnings);
     for adoption in planned.tracking.adoptions.iter().filter(|adoption| adoption.is_dropped) {
         let section = unnamed.entry(adoption.section.documented_name().to_owned()).or_default();
@@ -144,6 +153,7 @@ impl Planned {
     pub(super) fn has_work(&self) -> bool {
         let Tracking { adoptions, listings, .. } = &self.tracking;
         !(self.steps.is_empty() && self.sharing.is_empty() && adoptions.is_empty() && listings.is_empty())
+            || !self.history.writes.is_empty()
     }
 
     fn refuse(&mut self, section: &str, name: &str, problems: impl IntoIterator<Item = Problem>) {

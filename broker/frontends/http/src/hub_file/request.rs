@@ -39,9 +39,21 @@ pub(super) struct File {
     forget: bool,
     #[serde(default, rename = "allowShortKeys")]
     pub(super) allows_short_keys: bool,
+    /// Set by a node for its own file.
+    pub(super) start: Option<Start>,
     /// Only entries that were created under the same name are pruned.
     #[serde(default = "default_owner")]
     pub(super) owner: String,
+}
+
+/// How a node applies the file of its option `apply`.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Start {
+    /// Only the values that the file has changed are written.
+    Apply,
+    /// No value is written. The node has applied the file at a feature level that stores no digests.
+    Record,
 }
 
 /// What happens to the entries that the file hasn't created or no longer lists.
@@ -73,6 +85,9 @@ impl File {
         checks::name(&file.owner).map_err(|error| RestError::invalid(format!("owner: {error}")))?;
         if file.adopt && file.forget {
             return Err(RestError::invalid("give either adopt or forget"));
+        }
+        if file.start.is_some() && (file.prune || file.adopt) {
+            return Err(RestError::invalid("a start neither prunes nor adopts"));
         }
         Ok(file)
     }

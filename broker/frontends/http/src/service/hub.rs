@@ -10,8 +10,8 @@ use fleetline_iothub::bag::format_time;
 use fleetline_types::NodeId;
 use serde_json::json;
 
-use super::settings;
 use super::waiting_commands::{list_route, withdraw_route};
+use super::{settings, stolen_keys};
 use crate::call::{Call, Endpoint};
 use crate::reply::{self, Answer};
 
@@ -36,6 +36,24 @@ pub(crate) const ROUTES: &[Endpoint] = &[
             "Get the JSON Schema of each hub setting",
         ),
         |_| Box::pin(async { settings::schemas() }),
+    ),
+    Endpoint(
+        Route::new(
+            "POST /hub/policies/{name}/revoke-keys",
+            Action::WriteSettings,
+            "Replace both keys of a policy",
+        )
+        .audited(Kind::Hub, "revoke keys of policy"),
+        |call| Box::pin(stolen_keys::of_policy(call)),
+    ),
+    Endpoint(
+        Route::new(
+            "POST /hub/devices/{device}/revoke-keys",
+            Action::WriteDevices,
+            "Replace both keys of a device, and the credentials of its modules",
+        )
+        .audited(Kind::Hub, "revoke keys of device"),
+        |call| Box::pin(stolen_keys::of_device(call)),
     ),
     Endpoint(
         Route::new(

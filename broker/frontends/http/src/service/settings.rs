@@ -64,7 +64,7 @@ pub(crate) async fn put(call: &mut Call) -> Answer {
 }
 
 /// Gives the call the node's current settings. They may revoke the caller's access, and the caller must not undo that.
-async fn reload(call: &mut Call) -> Result<(), RestError> {
+pub(super) async fn reload(call: &mut Call) -> Result<(), RestError> {
     call.settings = call.hub().settings();
     call.confirm_caller().await
 }
@@ -118,7 +118,12 @@ async fn catch_up(call: &mut Call, setting: &Setting) -> Result<(), RestError> {
 }
 
 /// Stores a value if the setting still has the `expected` version.
-async fn store(call: &Call, setting: &Setting, value: Bytes, expected: u64) -> Result<(), RestError> {
+pub(super) async fn store(
+    call: &Call,
+    setting: &Setting,
+    value: Bytes,
+    expected: u64,
+) -> Result<(), RestError> {
     let stored = call.hub().put_setting(setting.name, value, expected).await;
     if matches!(stored, Err(HubError::Invalid(_))) {
         // This node may not have applied the change that caused the refusal.
@@ -137,11 +142,19 @@ fn find(call: &Call) -> Result<&'static Setting, RestError> {
     let name = call.params.get("name").to_ascii_lowercase();
     let unknown = || RestError::coded(ErrorCode::GenericNotFound, format!("there is no setting {name}"));
     let setting = fleetline_settings::find(&name).ok_or_else(unknown)?;
-    if setting.name == POLICIES.name && !call.principal.may(Action::AccessPolicies, Resource::Hub) {
-        let missing = permissions::missing(&call.principal, Action::AccessPolicies, Resource::Hub);
-        return Err(RestError::forbidden(missing.unwrap_or_default()));
+    if setting.name == POLICIES.name {
+        require_policies(call)?;
     }
     Ok(setting)
+}
+
+/// Fails if the caller may not have the keys of policies.
+pub(super) fn require_policies(call: &Call) -> Result<(), RestError> {
+    if call.principal.may(Action::AccessPolicies, Resource::Hub) {
+        return Ok(());
+    }
+    let missing = permissions::missing(&call.principal, Action::AccessPolicies, Resource::Hub);
+    Err(RestError::forbidden(missing.unwrap_or_default()))
 }
 
 /// Returns the warning about ignored fields.

@@ -2,7 +2,7 @@
 //!
 //! | request | body and response |
 //! |---|---|
-//! | `GET sign-in` | `{"issuer": "login.example.com"}`, with `null` if OIDC is off |
+//! | `GET sign-in` | `{"issuer", "setting"}`: the provider's host or `null`, and the version that a link's token needs |
 //! | `POST sign-in` | `{"ticket", "page"}`: `{"url"}`, where the browser must go |
 //! | `POST sign-in/code` | `{"ticket", "page", "state", "code"}`: `{"token", "renewal"}` |
 //! | `POST sign-in/renew` | `{"renewal"}`: `{"token", "renewal"}` |
@@ -12,6 +12,7 @@
 
 use fleetline_access::audit;
 use fleetline_access::oidc::flow::{Attempt, FlowError, Session, begin, complete, renew};
+use fleetline_access::settings::AccessSettings as _;
 use fleetline_hub::http::rest::{RestError, RestRequest};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -52,7 +53,7 @@ pub(crate) fn provider(console: &Console) -> Value {
     let sign_in = &settings.sign_in;
     let is_on = !sign_in.issuer.is_empty() && !sign_in.client_id.is_empty();
     let host = sign_in.issuer.split('/').nth(2).filter(|_| is_on);
-    json!({ "issuer": host })
+    json!({ "issuer": host, "setting": settings.versions().sign_in })
 }
 
 /// `POST sign-in`.
