@@ -8,7 +8,7 @@ use fleetline_iothub::bag::SystemProperty;
 
 /// Takes the place of the app's name in the origin of a workflow's outputs. No function app can have this name.
 pub(crate) const ORIGIN_PREFIX: &str = "$workflow";
-/// The message source of records that a function could not process.
+/// The message source of the copies that 0.5.0 and earlier made of records that a function could not process. No trigger gets them.
 pub const POISON_SOURCE: &str = "functionPoison";
 /// The property of an output's record that names the app and the function.
 pub const ORIGIN_PROPERTY: &str = "iothub-function";

@@ -77,6 +77,7 @@ const TEXT_COMMANDS: &[&str] = &[
     "functions keys",
     "functions logs",
     "functions move-checkpoint",
+    "functions restart",
     "functions rollback",
     "functions settings",
     "hub permissions",

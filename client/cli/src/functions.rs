@@ -12,6 +12,7 @@ mod install;
 mod invoke;
 mod new;
 pub(crate) mod pack;
+mod settings;
 mod show;
 
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ use clap::{Args, Subcommand};
 use fleetline_saved::escape;
 use http::{HeaderName, Method};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::hub::HubArgs;
@@ -115,6 +116,12 @@ An archive is stored with all its files, so leave secrets out of it.")]
         app: String,
         /// The version number, as listed by `status`.
         version: Option<u64>,
+    },
+    /// Replaces an app's workers on all nodes, for example after an outage has broken its database connections.
+    Restart {
+        /// The app.
+        #[arg(value_parser = app_name)]
+        app: String,
     },
     /// Removes an app with all its versions, settings, keys and state.
     Delete {
@@ -235,6 +242,9 @@ struct SettingsArgs {
     /// Remove this setting. Can be repeated.
     #[arg(long, value_name = "NAME")]
     remove: Vec<String>,
+    /// Also print the values that look like credentials.
+    #[arg(long, conflicts_with_all = ["set", "remove"])]
+    secrets: bool,
 }
 
 /// The arguments of `functions keys`.
@@ -375,16 +385,18 @@ async fn execute(
             let line = format!("{app} is at version {}", answer["version"]);
             out(format.text_or_json(&line, &json!({ "app": app, "version": answer["version"] })));
         }
+        FunctionsCommand::Restart { app } => {
+            let call = Call::new(Method::POST, &["hub", "functions", &app, "restart"]).hub_waits(DEPLOY_MAX);
+            let answer = rest.call(call).await?.json()?;
+            print_warnings(&answer);
+            let line = format!("{app} restarts with version {}", answer["version"]);
+            out(format.text_or_json(&line, &json!({ "app": app, "version": answer["version"] })));
+        }
         FunctionsCommand::Delete { app } => {
             rest.call(Call::new(Method::DELETE, &place(&[&app])).hub_waits(DEPLOY_MAX)).await?;
             out(format!("{app} is removed"));
         }
-        FunctionsCommand::Settings(args) => {
-            let settings = settings(rest, &args.app, &args.set, &args.remove).await?;
-            if !format.print_json(&settings) {
-                settings.iter().for_each(|(name, value)| out(format!("{name}={}", text(value))));
-            }
-        }
+        FunctionsCommand::Settings(args) => return settings::run(rest, &args, format, out).await,
         FunctionsCommand::Keys(args) => return keys(rest, &args, format, out).await,
         FunctionsCommand::Enable(of) => out(turn(rest, &of, "enable").await?),
         FunctionsCommand::Disable(of) => out(turn(rest, &of, "disable").await?),
@@ -681,29 +693,6 @@ async fn logs(
 }
 
 /// An app's settings, after these changes.
-async fn settings(
-    rest: &mut Rest,
-    app: &str,
-    set: &[(String, String)],
-    remove: &[String],
-) -> Result<Map<String, Value>, CliError> {
-    let found = get(rest, &[app, "settings"]).await?;
-    let mut settings = found.as_object().cloned().unwrap_or_default();
-    if set.is_empty() && remove.is_empty() {
-        return Ok(settings);
-    }
-    if let Some(unknown) = remove.iter().find(|name| !settings.contains_key(*name)) {
-        return Err(CliError::Failed(format!("{app} has no setting {unknown}")));
-    }
-    remove.iter().for_each(|name| drop(settings.remove(name)));
-    let set: BTreeMap<_, _> = set.iter().cloned().collect();
-    settings.extend(set.into_iter().map(|(name, value)| (name, value.into())));
-    let body = Value::Object(settings);
-    let call = Call::new(Method::PUT, &place(&[app, "settings"])).json(&body).hub_waits(DEPLOY_MAX);
-    print_warnings(&rest.call(call.query("warnings", "true")).await?.json()?);
-    Ok(body.as_object().cloned().unwrap_or_default())
-}
-
 async fn keys(
     rest: &mut Rest,
     args: &KeysArgs,

@@ -6,7 +6,7 @@ const path = require('node:path');
 const { assert, main, newDevice, runner, test, until } = require('../node/kit');
 const { opened } = require('../node/kit_device');
 const { Service } = require('../node/kit_realtime');
-const { sendJson } = require('./kit_apps');
+const { deadLetters, sendJson } = require('./kit_apps');
 const { HOME, azurite, cosmosDb, gridTopic } = require('./kit_storage');
 
 /** @typedef {Awaited<ReturnType<typeof start>>} Stage */
@@ -153,7 +153,7 @@ async function checkRowsAndPaths({ storage, get, post }) {
 }
 
 /**
- * An outage delays records and shows as a health issue. Only bad data becomes poison.
+ * An outage delays records and shows as a health issue. Only bad data becomes a dead letter.
  * @param {Stage} stage
  */
 async function checkFailures({ app, storage, device, deviceId, enqueue, encoded, post }) {
@@ -169,9 +169,9 @@ async function checkFailures({ app, storage, device, deviceId, enqueue, encoded,
   const rows = await listed(3, () => storage.table('archive').listEntities());
   assert.deepStrictEqual(rows.map((row) => row.N), [1, 3, 4]);
   assert.deepStrictEqual(rows.map((row) => row.partitionKey), [deviceId, deviceId, deviceId]);
-  const poison = await runner('made', { device: deviceId, source: 'functionPoison', count: 1 });
+  const poison = await deadLetters(`${app}.Archive`, deviceId);
   assert.strictEqual(poison.length, 1);
-  assert.match(JSON.stringify(poison[0].properties), /already has a different row/);
+  assert.match(poison[0].reason, /already has a different row/);
   await until('the issue ends', async () => !(await health()).includes(`${app}/Archive`));
 
   await enqueue('jobs', 'bad');

@@ -6,15 +6,25 @@ const fs = require('node:fs');
 const path = require('node:path');
 const { assert, main, newDevice, runner, test, until, within } = require('../node/kit');
 const { opened } = require('../node/kit_device');
-const { PROCESSES, commandsUntil, commonFolder, deployed, heldBatch, sendJson } = require('./kit_apps');
+const { PROCESSES, commandsUntil, commonFolder, deadLetters, deployed, heldBatch, sendJson } = require('./kit_apps');
 
-/// The one record that a function has given up.
+/**
+ * Waits for the one record of a device that a function gives up. Another device's records show that the function works.
+ * @param {{deviceId: string}} identity
+ * @param {any} app
+ * @param {string} name
+ * @param {object} body
+ */
 async function poisonOf(identity, app, name, body) {
-  const [poison, ...others] = await runner('made', { device: identity.deviceId, source: 'functionPoison', count: 1 });
-  assert(poison && others.length === 0, 'one poison record');
-  assert.strictEqual(poison.body, JSON.stringify(body));
-  assert.strictEqual(poison.properties['iothub-poison-function'], `${app.name}/${name}`);
-  assert.match(poison.properties['iothub-poison-reason'], /can't be processed/);
+  const other = await opened(await newDevice(app.devices));
+  const letters = await until('a dead letter', async () => {
+    await sendJson(other, {});
+    const found = await deadLetters(`${app.name}.${name}`, identity.deviceId);
+    return found.length > 0 ? found : undefined;
+  });
+  assert.strictEqual(letters.length, 1);
+  assert(JSON.stringify(letters[0].message).includes(Object.keys(body)[0]));
+  assert.match(letters[0].reason, /can't be processed/);
 }
 
 for (const language of PROCESSES) {
@@ -32,7 +42,8 @@ for (const language of PROCESSES) {
         const body = { [key]: path.join(commonFolder(), 'trace') };
         await sendJson(device, body);
         await poisonOf(identity, app, name, body);
-        assert.strictEqual(fs.readFileSync(body[key], 'utf8'), '0\n1\n2\n');
+        // The attempts after the last retry repeat its count. A batch that had further records runs again from the count 0.
+        assert.match(fs.readFileSync(body[key], 'utf8'), /^0\n1\n2\n([02]\n)+$/);
         const commands = commandsUntil(device, 'after');
         await sendJson(device, { command: 'after' });
         assert.deepStrictEqual(await commands, ['after']);

@@ -139,4 +139,15 @@ async function heldBatch(app) {
   return { open: () => fs.writeFileSync(gate, ''), identity, device, history, worker, wanted };
 }
 
-module.exports = { APPS, History, PROCESSES, commandsUntil, commonFolder, deployed, heldBatch, page, sendJson };
+/**
+ * A device's dead letters.
+ * @param {string} name `APP.FUNCTION`
+ * @param {string} deviceId
+ * @returns {Promise<any[]>}
+ */
+async function deadLetters(name, deviceId) {
+  const listed = JSON.parse(await runner('fleetline', { arguments: ['dead-letter', 'list', `function:${name}`, '--json'] }));
+  return listed.filter((/** @type {{key: string}} */ letter) => letter.key === deviceId);
+}
+
+module.exports = { APPS, History, PROCESSES, commandsUntil, commonFolder, deadLetters, deployed, heldBatch, page, sendJson };

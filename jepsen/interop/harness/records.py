@@ -61,7 +61,7 @@ class Reader:
         return self._wait((device, None), count, timeout_s)
 
     def of_source(self, device: str, source: str, count: int, timeout_s: float) -> list[Record]:
-        """The same of records that functions have made (`functionPoison`, `functionOutput`), or of twin changes."""
+        """The same of records that functions have made (`functionOutput`), or of twin changes."""
         return self._wait((device, source), count, timeout_s)
 
     def _wait(self, maker: Maker, count: int, timeout_s: float) -> list[Record]:

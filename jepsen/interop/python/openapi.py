@@ -450,6 +450,7 @@ def functions(api: Api) -> None:
     api.call(f"POST {app}/archive", 201, "demo", body=archive.getvalue(), headers={"Content-Type": "application/gzip"})
     api.call(f"GET {app}/archive", 200, "demo")
     api.call(f"POST {app}/rollback", 200, "demo", body={"version": 1})
+    api.call("POST /hub/functions/{app}/restart", 200, "demo")
     api.call(f"PUT {app}/settings", 204, "demo", body={"LIMIT": "7"})
     api.call(f"PUT {app}/settings", 200, "demo", query={"warnings": "true"}, body={"LIMIT": "7"})
     api.call(f"GET {app}/settings", 200, "demo")

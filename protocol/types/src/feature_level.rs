@@ -112,6 +112,10 @@ pub enum Feature {
     // Level 6
     /// `{$body.NAME}` in the binding expressions of functions.
     BodyExpressions,
+    /// A disabled workflow keeps its checkpoints.
+    WorkflowPositions,
+    /// A function that stops leaves the results of the records that ran ahead of its checkpoint in a document.
+    FunctionResults,
     /// The hub records digests of the values that hub files have applied.
     HubFileDigests,
     /// Documents count the records that the hub's own readers have missed. A full partition accepts them.
@@ -176,7 +180,9 @@ impl Feature {
             Feature::CommandWithdrawal
             | Feature::RetentionSetting
             | Feature::BodyExpressions
+            | Feature::WorkflowPositions
             | Feature::HubFileDigests
+            | Feature::FunctionResults
             | Feature::StoredLosses
             | Feature::ExplicitAccess
             | Feature::WholeDeadLetters => 6,

@@ -44,6 +44,7 @@ const FEATURES: &[(&str, Action, Resource<'static>)] = &[
     ("deadLetters", Action::ReadDeadLetters, Resource::Hub),
     ("workflows", Action::ReadWorkflows, Resource::Hub),
     ("operateWorkflows", Action::OperateWorkflows, Resource::Hub),
+    ("changeFunctions", Action::WriteFunctions, Resource::Hub),
     ("changeWorkflows", Action::WriteWorkflows, Resource::Hub),
     ("streams", Action::ReadStreams, Resource::Hub),
     ("changeStreams", Action::WriteStreams, Resource::Hub),

@@ -81,6 +81,8 @@ pub(crate) struct InvokeOptions {
     pub(crate) stream: Option<HttpStream>,
     /// The records, for a worker that takes them without conversion to JSON.
     pub(crate) events: Option<Arc<Events>>,
+    /// Its trigger stops when this is `true` or closed. An invocation that hasn't started then ends with [`CallError::NotRun`].
+    pub(crate) stop: Option<watch::Receiver<bool>>,
 }
 
 /// Why an invocation has no result.
@@ -92,9 +94,12 @@ pub(crate) enum CallError {
     /// It didn't run, or the service of a binding is unavailable. A later call may succeed.
     #[error("{0}")]
     NotRun(String),
-    /// It can never run, or must not be repeated.
+    /// It can never run.
     #[error("{0}")]
     Refused(String),
+    /// The hub has rejected an output. A retry would repeat the outputs that have taken effect.
+    #[error("{0}")]
+    OutputRejected(String),
     /// It took too long; it may have run.
     #[error("{0}")]
     TimedOut(String),
@@ -447,14 +452,28 @@ impl App {
         mut invocation: Invocation,
         terms: InvokeOptions,
     ) -> Result<InvocationResult, CallError> {
-        let InvokeOptions { apart, request, stream, events } = terms;
+        let InvokeOptions { apart, request, stream, events, stop } = terms;
         let token = self.calls.token();
         let unknown = || CallError::Refused(format!("the app has no function {}", spec.name));
-        let permits = self.limits.admit(&spec.name).await.ok_or_else(unknown)?;
-        let isolation = if apart { self.isolation.clone().acquire_owned().await.ok() } else { None };
         let slot = if apart { &self.isolated } else { &self.main };
-        let running = self.enter(&invocation.id, &spec.name)?;
-        let up = self.generation(slot).await.map_err(|error| CallError::NotRun(error.to_string()))?;
+        let preparing = async {
+            let permits = self.limits.admit(&spec.name).await.ok_or_else(unknown)?;
+            let isolation = if apart { self.isolation.clone().acquire_owned().await.ok() } else { None };
+            let running = self.enter(&invocation.id, &spec.name)?;
+            let up = self.generation(slot).await.map_err(|error| CallError::NotRun(error.to_string()))?;
+            Ok::<_, CallError>((permits, isolation, running, up))
+        };
+        let stopped = async {
+            match stop {
+                Some(mut stop) => drop(stop.wait_for(|is_set| *is_set).await),
+                None => std::future::pending().await,
+            }
+        };
+        let (permits, isolation, running, up) = tokio::select! {
+            biased;
+            () = stopped => return Err(CallError::NotRun("its trigger has stopped".to_owned())),
+            prepared = preparing => prepared?,
+        };
         // The function loaded when the app was deployed, so this start of the worker is at fault.
         let missing = |reason: &str| {
             self.renew(slot, &up, &spec.name);

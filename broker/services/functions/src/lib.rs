@@ -9,8 +9,7 @@
 //! Invariants:
 //! 1. The outputs of a batch for its own partition are committed with its checkpoint, exactly once (P15). All other
 //!    outputs are delivered at least once, with an ID that is the same in every repetition.
-//! 2. A partition's order is kept, and no record is skipped silently: it is processed, or is appended to the same
-//!    stream as a poison record.
+//! 2. A partition's order is kept, and no record is skipped silently: it is processed, or becomes a dead letter.
 //! 3. A timer's tick runs at least once in the cluster, and exactly once if nothing fails.
 //! 4. An app can't make a node exceed its limits (`options`).
 //!
@@ -40,6 +39,7 @@ mod peer_handler;
 mod plain_groups;
 mod platforms;
 mod principal_headers;
+mod recent_results;
 mod rpc;
 mod service;
 mod signalr_api;

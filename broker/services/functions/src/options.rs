@@ -47,8 +47,11 @@ pub struct FunctionsOptions {
     pub idle_stop: Duration,
     /// The margin after a drain's time limit, in which the last invocations may deliver their results. Default 5 s.
     pub stop_grace: Duration,
-    /// How often a worker may crash during one batch before the batch is given up. Default 3.
+    /// How often a worker may crash during one batch before that counts as a failure. Default 3.
     pub crashes_max: u32,
+    /// How long a failed record waits for a record of another sender, before its own sender's next record is tried. For the same
+    /// time after a recovery, an outage counts as flapping. Default 30 s.
+    pub witness_wait: Duration,
     /// The shortest and the longest wait before something that failed is tried again. Default 200 ms, 30 s.
     pub backoff: (Duration, Duration),
     /// How long a running tick may go without renewal, beyond its function's timeout, before another node takes it.
@@ -56,8 +59,8 @@ pub struct FunctionsOptions {
     pub timer_grace: Duration,
     /// How long a member of a consumer group may be silent. Default 10 s.
     pub session_timeout: Duration,
-    /// How long triggers may finish when their app is deleted or the node shuts down. Default 30 s. In all other cases, they
-    /// have the function's timeout.
+    /// How long triggers may finish when their app is deleted or the node shuts down, and stream triggers when it is replaced.
+    /// Default 30 s. In all other cases, they have the function's timeout.
     pub revoke_grace: Duration,
     /// How often the lag is measured. Default 5 s.
     pub scale_interval: Duration,
@@ -97,6 +100,7 @@ impl FunctionsOptions {
             idle_stop: Duration::from_secs(5 * 60),
             stop_grace: Duration::from_secs(5),
             crashes_max: 3,
+            witness_wait: Duration::from_secs(30),
             backoff: (Duration::from_millis(200), Duration::from_secs(30)),
             timer_grace: Duration::from_secs(30),
             session_timeout: Duration::from_secs(10),
@@ -133,6 +137,8 @@ fleetline_types::debug_without_secrets!(LocalOptions {
     origin
 });
 
+/// How long the app under local development may finish its stream invocations at a reload, and its other invocations at the end.
+pub(crate) const LOCAL_GRACE: Duration = Duration::from_secs(1);
 /// The time limit of an invocation that may pause in a debugger.
 pub(crate) const DEBUGGED_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The app setting with the limit for each function's concurrent invocations. With `__FUNCTION` appended, it is for one function.

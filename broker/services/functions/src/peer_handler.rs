@@ -34,6 +34,7 @@ fn numbers(apps: &HostedApps, name: &str) -> AppNumbers {
         let stats = app.core.stats(&app.name, &spec.name);
         let positions = stats.positions().into_iter().map(|(partition, offset)| (partition.0, offset.0));
         numbers.positions.insert(spec.name.clone(), positions.collect());
+        numbers.recent.insert(spec.name.clone(), stats.recent.local.borrow().ages());
         numbers.functions.insert(spec.name.clone(), stats.snapshot());
     }
     numbers

@@ -9,6 +9,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::logs::KeptLine;
+use crate::recent_results::ResultAges;
 use crate::stats::FunctionNumbers;
 
 /// Scaling, statistics and logs. JSON never starts with the number of another method.
@@ -82,6 +83,8 @@ pub(crate) struct AppNumbers {
     pub(crate) functions: BTreeMap<String, FunctionNumbers>,
     /// For each function, the first unprocessed offset in each partition that the node processes. Checkpoints can be behind them.
     pub(crate) positions: BTreeMap<String, Vec<(u32, u64)>>,
+    /// For each function, its latest success and recovery.
+    pub(crate) recent: BTreeMap<String, ResultAges>,
 }
 
 /// A response of [`CONTROL`].

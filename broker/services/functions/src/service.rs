@@ -23,6 +23,7 @@ use fleetline_hub::cluster::{Cluster, ServiceCallHandler};
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::Finding;
+use fleetline_runtime::readers::Readers;
 use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_types::NodeId;
@@ -49,6 +50,7 @@ use crate::signalr_api::{ClientEvent, ClientReply};
 use crate::status::StatusReader;
 use crate::storage::app_store::AppStore;
 use crate::triggers::durable::DurableInvoker;
+use crate::triggers::stream::FunctionReaders;
 use crate::triggers::stream::{hand_over, watch_lag};
 use crate::triggers::{events, signalr};
 use crate::{peer_handler, platforms};
@@ -76,6 +78,10 @@ impl Service for Functions {
 
     fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
         vec![self.deployer.clone()]
+    }
+
+    fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
+        vec![Arc::new(FunctionReaders { core: self.core.clone(), apps: self.apps.clone() })]
     }
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {

@@ -64,9 +64,11 @@ impl StatusReader {
                 nodes.push(json!({ "node": node.0, "worker": "unknown" }));
                 continue;
             };
-            let AppNumbers { worker, running, cold_starts, functions, positions, .. } = numbers;
+            let AppNumbers { worker, running, cold_starts, functions, positions, revision, .. } = numbers;
+            let is_draining =
+                !revision.is_empty() && hosted.as_ref().is_some_and(|app| app.revision != revision);
             nodes.push(
-                json!({ "node": node.0, "worker": worker, "running": running, "coldStarts": cold_starts }),
+                json!({ "node": node.0, "worker": worker, "running": running, "coldStarts": cold_starts, "draining": is_draining }),
             );
             for (function, numbers) in functions {
                 sums.entry(function).or_default().add(&numbers);

@@ -53,7 +53,7 @@ pub(super) fn status(app: &Value) -> String {
             &instances,
         ];
         lines.push(function_row(widths, &cells.map(|cell| cell.as_str())));
-        lines.extend(remarks(function));
+        lines.extend(remarks(&cell(&app["name"]), function));
     }
     lines.push(String::new());
     for version in app["versions"].as_array().into_iter().flatten().rev() {
@@ -70,7 +70,12 @@ pub(super) fn status(app: &Value) -> String {
     for node in app["nodes"].as_array().into_iter().flatten() {
         let worker = cell(&node["worker"]);
         let starts = cell(&node["coldStarts"]);
-        lines.push(format!("node {:<7} worker {worker}, started {starts} times", cell(&node["node"])));
+        let draining =
+            if node["draining"] == true { "; a replaced worker is finishing its invocations" } else { "" };
+        lines.push(format!(
+            "node {:<7} worker {worker}, started {starts} times{draining}",
+            cell(&node["node"])
+        ));
     }
     lines.join("\n")
 }
@@ -83,7 +88,7 @@ fn function_row([name_width, trigger_width]: [usize; 2], cells: &[&str; 9]) -> S
 }
 
 /// Extra lines about a function: its URL, why it cannot run, and its last error.
-fn remarks(function: &Value) -> Vec<String> {
+fn remarks(app: &str, function: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     let mut remark = |title: &str, name: &str| {
         if let Some(text) = function[name].as_str() {
@@ -95,8 +100,9 @@ fn remarks(function: &Value) -> Vec<String> {
     remark("last error", "lastError");
     if function["poison"].as_u64().is_some_and(|count| count > 0) {
         lines.push(format!(
-            "  gave up {} records (see `fleetline dead-letter list function:APP.FUNCTION`)",
-            function["poison"]
+            "  gave up {} records (see `fleetline dead-letter list function:{app}.{}`)",
+            function["poison"],
+            cell(&function["name"])
         ));
     }
     if let Some(count) = function["refusedEffects"].as_u64().filter(|count| *count > 0) {
@@ -214,7 +220,7 @@ mod tests {
     fn statuses() {
         let app = json!({"name": "alarm", "activeVersion": 2,
             "versions": [{"version": 1, "bytes": 10, "worker": "python"}, {"version": 2, "bytes": 12}],
-            "nodes": [{"node": 1, "worker": "running", "coldStarts": 4}],
+            "nodes": [{"node": 1, "worker": "running", "coldStarts": 4, "draining": true}],
             "functions": [{"name": "f", "trigger": "eventHubTrigger", "state": "enabled", "invocations": 7,
                 "failures": 1, "p50Ms": 1.5, "p99Ms": 20.0, "lag": 0, "instances": 1, "desiredInstances": 1,
                 "poison": 2, "lastError": "boom\u{1b}[31m"},
@@ -223,10 +229,13 @@ mod tests {
         let lines: Vec<&str> = shown.lines().collect();
         assert_eq!(words(lines[3]), ["f", "eventHubTrigger", "enabled", "7", "1", "1.5", "20.0", "0", "1/1"]);
         assert_eq!(lines[4], "  last error: boom\\u001b[31m");
-        assert!(lines[5].contains("gave up 2 records"), "{shown}");
+        assert!(
+            lines[5].contains("gave up 2 records (see `fleetline dead-letter list function:alarm.f`)"),
+            "{shown}"
+        );
         assert!(shown.contains("  path: /apps/alarm/api/g\n  can't run: no such binding\n"), "{shown}");
         assert!(shown.find("version 2").unwrap() < shown.find("version 1").unwrap(), "{shown}");
-        assert!(shown.contains("(active)") && shown.contains("started 4 times"));
+        assert!(shown.contains("(active)") && shown.contains("started 4 times; a replaced worker"));
         assert_eq!(broken(&app), ["g: no such binding"]);
     }
 

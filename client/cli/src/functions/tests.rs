@@ -179,6 +179,9 @@ async fn requests() {
         ("status a", RUNS, "GET /functions/apps/a", "a, version 7"),
         ("rollback a", r#"{"version":6}"#, "POST /functions/apps/a/rollback", "a is at version 6"),
         ("rollback a 5", r#"{"version":5}"#, "POST /functions/apps/a/rollback", "a is at version 5"),
+        ("restart a", r#"{"version":5}"#, "POST /hub/functions/a/restart", "a restarts with version 5"),
+        ("settings a", r#"{"PASSWORD":"v"}"#, "GET /functions/apps/a/settings", "PASSWORD=REDACTED"),
+        ("settings a --secrets", r#"{"PASSWORD":"v"}"#, "GET /functions/apps/a/settings", "PASSWORD=v"),
         ("delete a", "", "DELETE /functions/apps/a", "a is removed"),
         ("settings a", r#"{"K":"v"}"#, "GET /functions/apps/a/settings", "K=v"),
         ("keys a", r#"{"master":"m"}"#, "GET /functions/apps/a/keys", "_master  m"),
@@ -212,7 +215,7 @@ async fn settings_are_merged() {
     .await;
     let mut rest = hub.rest();
     let shown = done(&mut rest, "settings a B=3 C=x=y --remove A").await.unwrap();
-    assert_eq!(shown, "B=3\nC=x=y");
+    assert_eq!(shown, "A is removed\nB is set\nC is set");
     hub.asked().await;
     let put = hub.asked().await;
     assert_eq!(put.line, "PUT /functions/apps/a/settings?api-version=2021-04-12&warnings=true");

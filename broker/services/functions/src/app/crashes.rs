@@ -7,7 +7,7 @@
 use super::CallError;
 
 /// The crashes that one invocation has been in.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Crashes {
     all: u32,
     alone: u32,

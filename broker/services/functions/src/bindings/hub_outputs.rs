@@ -31,6 +31,17 @@ pub(crate) struct Rejected {
     pub(crate) reason: String,
 }
 
+impl Rejected {
+    /// Names the output, without its content.
+    pub(crate) fn describe(&self) -> String {
+        match &self.change {
+            Some(Op::SendCommand(send)) => format!("the command for {}", send.key.text()),
+            Some(Op::PatchTwin(patch)) => format!("the twin patch for {}", patch.key.text()),
+            _ => "a record for a stream".to_owned(),
+        }
+    }
+}
+
 /// The sender of one function's outputs. Its methods fail only if `must_stop` ends a wait.
 pub(crate) struct HubOutputs<'a, S> {
     pub(crate) core: &'a Core,

@@ -34,8 +34,6 @@ pub(crate) struct HostJson {
     /// The longest wait for `event_batch_min` records.
     pub(crate) event_wait: Duration,
     pub(crate) initial: Initial,
-    /// The app asks for an extension bundle before version 4, which runs the single events of a partition concurrently.
-    pub(crate) has_old_bundle: bool,
     /// The lag, in records, that one instance should handle.
     pub(crate) lag_target: u64,
     pub(crate) http_concurrency: Option<usize>,
@@ -165,7 +163,6 @@ impl HostJson {
             event_batch_min: min.min(event_batch),
             event_wait: wait.unwrap_or(Duration::from_secs(60)).min(Duration::from_secs(600)),
             initial: initial(hubs),
-            has_old_bundle: has_old_bundle(json),
             lag_target: number(hubs, &["targetUnprocessedEventThreshold"]).unwrap_or(event_batch as u64),
             http_concurrency: limit("maxConcurrentRequests"),
             http_outstanding: limit("maxOutstandingRequests"),
@@ -225,15 +222,6 @@ fn initial(hubs: Option<&Json>) -> Initial {
             .map_or(Initial::Start, Initial::Time),
         _ => Initial::Start,
     }
-}
-
-/// The bundle's version is a range such as `[3.*, 4.0.0)`.
-fn has_old_bundle(json: &Json) -> bool {
-    let range = at(json, &["extensionBundle", "version"]).and_then(Json::as_str).unwrap_or_default();
-    let major =
-        |bound: &str| bound.trim_start_matches(['[', '(', ' ']).split('.').next()?.parse::<u32>().ok();
-    let (lowest, limit) = range.split_once(',').unwrap_or((range, range));
-    major(lowest).is_some_and(|major| major < 4) && major(limit).is_some_and(|major| major <= 4)
 }
 
 fn span(value: &Json) -> Option<Duration> {
@@ -328,22 +316,5 @@ mod tests {
         assert_eq!(read(json!({ "functionTimeout": "-1" })).function_timeout, Duration::from_secs(1800));
         let end = json!({ "extensions": { "eventHubs": { "initialOffsetOptions": { "type": "fromEnd" } } } });
         assert_eq!(read(end).initial, Initial::End);
-    }
-
-    #[test]
-    fn bundles_before_version_4() {
-        for (range, is_old) in [
-            ("[3.*, 4.0.0)", true),
-            ("[2.6.1,3.0.0)", true),
-            ("[4.*, 5.0.0)", false),
-            ("[3.*, 5.0.0)", false),
-        ] {
-            assert_eq!(
-                read(json!({ "extensionBundle": { "version": range } })).has_old_bundle,
-                is_old,
-                "{range}"
-            );
-        }
-        assert!(!read(json!({})).has_old_bundle);
     }
 }

@@ -239,6 +239,11 @@ impl Deployer {
         self.again(app, None, Some(settings)).await
     }
 
+    /// Replaces the app's workers on all nodes, as a change of its settings does. Returns the warnings.
+    pub(crate) async fn restart(&self, app: &str) -> Result<Vec<String>, FunctionsError> {
+        self.again(app, None, None).await
+    }
+
     /// Discovers a version's functions again, and activates it with these settings. An argument that is `None` keeps
     /// the current value. If that value changes concurrently, the operation starts again.
     async fn again(

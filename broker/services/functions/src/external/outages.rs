@@ -22,20 +22,12 @@ impl Display for Subject<'_> {
 pub(crate) struct Outages {
     bindings: health::Outages,
     functions: health::Outages,
+    waits: health::Outages,
     outputs: health::Outages,
     /// By `app/function`, with the parts of the trigger.
     triggers: health::Outages,
     /// By `app/function`.
     pub(crate) lag: LagWatch,
-}
-
-fn describe_backlog(function: &str) -> (String, String) {
-    let app = function.split('/').next().unwrap_or_default();
-    let todo = format!(
-        "`fleetline functions status {app}` shows whether the function is disabled, failing or slow; enable it, repair it or \
-         add nodes, or raise the retention before its records are deleted"
-    );
-    (format!("the function {function}"), todo)
 }
 
 impl Default for Outages {
@@ -55,6 +47,16 @@ impl Default for Outages {
                     format!("`fleetline functions logs {app}` says why"),
                 )
             }),
+            waits: health::Outages::new("function-waiting", |function, reason| {
+                let app = function.split('/').next().unwrap_or_default();
+                Description::new(
+                    format!("the function {function} waits, and its records stay in the stream: {reason}"),
+                    format!(
+                        "`fleetline functions status {app}` shows the last error; repair the service or connect the device, \
+                         and the function continues by itself; if it doesn't, run `fleetline functions restart {app}`"
+                    ),
+                )
+            }),
             outputs: health::Outages::new("function-lost-outputs", |function, _| {
                 let app = function.split('/').next().unwrap_or_default();
                 Description::new(
@@ -72,13 +74,7 @@ impl Default for Outages {
                     "remove the cause, or disable the function",
                 )
             }),
-            lag: LagWatch::new(
-                "function-behind",
-                describe_backlog,
-                health::Outages::new("function-lost-records", |function, reason| {
-                    LagWatch::describe_loss(&format!("the function {function}"), reason)
-                }),
-            ),
+            lag: LagWatch::default(),
         }
     }
 }
@@ -116,6 +112,15 @@ impl Outages {
         self.functions.attempts(Subject(app, function))
     }
 
+    /// Tracks one partition's wait for the end of an outage.
+    pub(crate) fn waits<'a>(
+        &'a self,
+        app: &'a str,
+        function: &'a str,
+    ) -> Attempts<'a, impl Display + Send + Sync> {
+        self.waits.attempts(Subject(app, function))
+    }
+
     /// Records that a rejected output isn't kept anywhere. That is reported for an hour.
     pub(crate) fn outputs_lost(&self, app: &str, function: &str) {
         self.outputs.failed_until(format_args!("{app}/{function}"), "", Duration::from_secs(60 * 60));
@@ -130,7 +135,7 @@ impl Outages {
         self.triggers.part_succeeded(format_args!("{app}/{function}"), part);
     }
 
-    /// Ends the outages that a new revision of the app may have cured. Its lag and its losses remain.
+    /// Ends the outages that a new revision of the app may have cured.
     pub(crate) fn forget_app(&self, app: &str) {
         for outages in [&self.bindings, &self.functions, &self.triggers] {
             outages.forget(|subject| subject.split('/').next() == Some(app));
@@ -146,21 +151,16 @@ impl Outages {
             !issues.iter().any(|binding| binding.subject.starts_with(&of_function))
         });
         issues.append(&mut functions);
+        issues.extend(self.waits.issues());
         issues.extend(self.outputs.issues());
         issues.extend(self.triggers.issues());
-        issues.extend(self.lag.issues());
         issues
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
-    use fleetline_types::PartitionId;
-
     use super::*;
-
-    const LOSS_REPORTED: Duration = Duration::from_secs(60 * 60);
 
     #[tokio::test(start_paused = true)]
     async fn a_failing_function_is_reported_unless_its_binding_is() {
@@ -194,20 +194,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_trigger_is_reported_until_all_parts_resume_and_a_loss_for_an_hour() {
+    async fn a_stalled_trigger_is_reported_until_all_parts_resume() {
         let outages = Outages::default();
         let reported = || outages.issues().into_iter().map(|found| found.id).collect::<Vec<_>>();
         assert!(outages.stalled("app", "f", 0, "refused") && outages.stalled("app", "f", 1, "refused"));
-        outages.lag.lost(&*MemoryHub::new(MemoryOptions::default()).node(1), "app/f", PartitionId(0), 1);
         tokio::time::advance(Duration::from_secs(10)).await;
         for partition in [0, 1] {
-            assert_eq!(reported(), ["function-stalled", "function-lost-records"]);
+            assert_eq!(reported(), ["function-stalled"]);
             outages.resumed("app", "f", partition);
         }
-        outages.forget_app("app");
-        tokio::time::advance(LOSS_REPORTED / 2).await;
-        assert_eq!(reported(), ["function-lost-records"]);
-        tokio::time::advance(LOSS_REPORTED).await;
         assert!(reported().is_empty());
     }
 

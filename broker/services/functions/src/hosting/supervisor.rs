@@ -3,7 +3,8 @@
 //! Each function has its own task, which moves to the newest revision when the function's invocations have finished. A stream
 //! function stays in its consumer group, and moves one partition at a time (`triggers/stream/member.rs`).
 //!
-//! A replaced revision has `functionTimeout` to finish. A deletion or a shutdown shortens that to `revoke_grace`.
+//! A replaced revision has `functionTimeout` to finish. A deletion or a shutdown shortens that to `revoke_grace`, which is
+//! also the limit for stream invocations.
 //! Triggers end as soon as the node begins to stop. The node keeps its ports open while it waits for them.
 
 use std::collections::HashMap;
@@ -20,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::app::App;
 use crate::config::spec::Trigger;
+use crate::options::LOCAL_GRACE;
 use crate::triggers::stream::{ScalingOrders, Stop, StreamFunction, count_idle_letters, scale};
 use crate::triggers::{blob, queue, timer};
 
@@ -122,7 +124,8 @@ async fn drain(app: Arc<App>, _id: Option<Arc<str>>, cutoff: CancellationToken) 
     if cutoff.run_until_cancelled(timeout(app.host.function_timeout, app.calls.wait())).await.is_none() {
         app.cutoff.cancel();
     }
-    drop(timeout(app.core.options.stop_grace, app.calls.wait()).await);
+    let grace = app.local().map_or(app.core.options.stop_grace, |_| LOCAL_GRACE);
+    drop(timeout(grace, app.calls.wait()).await);
     app.stop().await;
 }
 

@@ -113,7 +113,7 @@ fn outcome_json(outcome: Result<Produced, CallError>) -> Json {
                 serde_json::from_slice(&returned_json(produced.returned)).unwrap_or_default();
             json!({ "succeeded": true, "returned": returned })
         }
-        Err(error @ (CallError::Failed(_) | CallError::Refused(_))) => {
+        Err(error @ (CallError::Failed(_) | CallError::Refused(_) | CallError::OutputRejected(_))) => {
             let error = error.into_failure();
             json!({ "succeeded": false, "error": error.message, "stack": error.stack })
         }

@@ -89,6 +89,8 @@ async fn events(
             Ok(_) => {}
             // The sender repeats the request.
             Err(CallError::NotRun(reason)) => return Err(RestError::unavailable(reason)),
+            // Event Grid repeats a request after the status 424, but not after 400.
+            Err(CallError::OutputRejected(reason)) => return Err(RestError::invalid(reason)),
             Err(_) => return Err(RestError::internal("the function failed")),
         }
     }

@@ -111,6 +111,15 @@ impl RestApi for Management {
             |api, request| Box::pin(api.roll_back(request)),
         ),
         Endpoint(
+            managing(
+                "POST /hub/functions/{app}/restart",
+                "Restart an app's workers on all nodes",
+                "change app",
+            )
+            .about("{app}/restart"),
+            |api, request| Box::pin(api.restart(request)),
+        ),
+        Endpoint(
             managing("GET /functions/apps/{app}/settings", "Read an app's settings", "read settings of app"),
             |api, request| Box::pin(api.settings(request)),
         ),
@@ -277,6 +286,12 @@ impl Management {
         })?;
         let warnings = self.deployer.rollback(app, number).await?;
         Ok(json_response(StatusCode::OK, &active_version(app, number, &warnings)))
+    }
+
+    async fn restart(self: Arc<Self>, request: RestRequest) -> RestResult {
+        let app = self.app_to_change(&request)?;
+        let warnings = self.deployer.restart(app).await?;
+        Ok(json_response(StatusCode::OK, &active_version(app, self.store.manifest(app)?.active, &warnings)))
     }
 
     async fn settings(self: Arc<Self>, request: RestRequest) -> RestResult {

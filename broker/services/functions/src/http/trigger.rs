@@ -229,6 +229,8 @@ fn answer(produced: Produced) -> Response<Body> {
 fn refusal(error: CallError) -> RestError {
     match error {
         CallError::Failed(_) | CallError::Refused(_) => RestError::internal("the function failed"),
+        // Callers retry the status 500, and would repeat the other outputs.
+        CallError::OutputRejected(reason) => RestError::new(StatusCode::FAILED_DEPENDENCY, reason),
         CallError::Crashed { is_overdue: false, .. } => RestError::internal("the function's worker ended"),
         CallError::TimedOut(_) | CallError::Crashed { .. } => {
             RestError::new(StatusCode::GATEWAY_TIMEOUT, "the function took too long")

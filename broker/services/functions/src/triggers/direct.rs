@@ -70,7 +70,12 @@ pub(crate) async fn call_from(
     call: Call,
     sender: Sender<'_>,
 ) -> Result<Produced, CallError> {
+    let stop = call.terms.stop.clone();
     let outcome = invoke(app, spec, call, sender).await;
+    let has_stopped = stop.is_some_and(|stop| *stop.borrow() || stop.has_changed().is_err());
+    if has_stopped && matches!(outcome, Err(CallError::NotRun(_))) {
+        return outcome;
+    }
     if !(matches!(outcome, Err(CallError::NotRun(_))) && app.core.external.is_paused()) {
         app.core.outages.invoked(&app.name, &spec.name, outcome.is_ok());
     }
@@ -137,12 +142,8 @@ async fn invoke(
         // A tick has neither a caller nor a poison queue.
         core.outages.outputs_lost(&app.name, &spec.name);
     }
-    let reason = format!("the hub has rejected an output: {}", first.reason);
-    Err(match spec.trigger {
-        // A retry would repeat the outputs that have taken effect.
-        Ok(Trigger::Timer(_) | Trigger::Queue(_) | Trigger::Blob(_)) => CallError::Refused(reason),
-        _ => CallError::failed(reason),
-    })
+    let reason = format!("the hub has rejected {}: {}", first.describe(), first.reason);
+    Err(CallError::OutputRejected(reason))
 }
 
 /// A return value as JSON text; empty if there is no value.

@@ -209,12 +209,15 @@ impl Listener {
             match prepared {
                 Ok(Some(mut prepared)) => {
                     prepared.terms.apart = crashes.is_isolated();
+                    prepared.terms.stop = Some(stop.signal());
                     let outcome = call(&self.app, &self.spec, prepared).await;
                     crashes.note(&outcome);
                     match outcome {
                         Ok(_) => return Processed::Done,
                         Err(CallError::NotRun(_) | CallError::Crashed { was_alone: false, .. }) => {}
-                        Err(CallError::Refused(reason)) => return Processed::Refused(reason),
+                        Err(CallError::Refused(reason) | CallError::OutputRejected(reason)) => {
+                            return Processed::Refused(reason);
+                        }
                         Err(error) => return Processed::Failed(error.to_string()),
                     }
                 }

@@ -6,7 +6,7 @@
 //!              │ a run per owned partition
 //!              ▼
 //!  run: claim ─► read ─► batch ─► attempt ─► effects elsewhere ─► commit ─┐
-//!                  ▲                │ failed: wait, again; poison         │
+//!                  ▲                │ failed: wait, again; dead letter    │
 //!                  └────────────────┴─────────────────────────────────────┘
 //! ```
 //!
@@ -14,11 +14,11 @@
 //! 1. A partition's batches are processed in order. The next batch starts once the previous batch's changes are stored.
 //! 2. A batch's changes to its own partition are in the entry that stores its checkpoint, so they are applied exactly
 //!    once (P15). A fenced run changes nothing.
-//! 3. The checkpoint passes a record only if its function succeeded, or if the same entry appends it as a poison
-//!    record. A poison record is a dead letter too, which an operator can resend.
+//! 3. The checkpoint passes a record only if its function succeeded, or if it is stored as a dead letter.
+//! 4. A record becomes a dead letter only if the function succeeds with other records. Otherwise the partition waits.
 //!
 //! A function on a named stream has no device in its partition. Its checkpoint's entry holds only its state, and all
-//! outputs and poison records are delivered before that entry, at least once.
+//! outputs are delivered before that entry, at least once.
 
 mod batch;
 mod batch_size;
@@ -29,22 +29,26 @@ mod consumer_group;
 mod dead_letters;
 mod idle_letters;
 mod lag;
+mod lookahead;
 mod member;
 mod partition;
-mod poison_records;
+mod readers;
 mod report;
 mod retries;
 mod scaler;
+mod suspects;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use bytes::Bytes;
 use fleetline_bindings::placement::event_hub;
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_types::PartitionId;
 use tokio::sync::watch;
 
 use crate::app::App;
+use crate::bindings::records::StreamRecord;
 use crate::config::spec::{FunctionSpec, StreamKind, StreamTrigger, Trigger};
 use crate::context::Core;
 use crate::stats::FunctionStats;
@@ -52,6 +56,7 @@ use crate::stats::FunctionStats;
 pub(crate) use consumer_group::{GroupNames, group_of, is_group_of_app, private_prefix};
 pub(crate) use idle_letters::count_idle_letters;
 pub(crate) use lag::watch_lag;
+pub(crate) use readers::FunctionReaders;
 pub(crate) use scaler::{ScalingOrders, hand_over, rank, scale};
 
 /// A function that the stream starts, on this node.
@@ -124,10 +129,12 @@ impl StreamFunction {
         self.trigger.named_stream.as_deref().filter(|_| self.stream.is_none())
     }
 
-    /// Whether the invocations for single records of different devices must not overlap, as with Azure's current extension.
-    fn is_sequential(&self) -> bool {
-        let app = &self.app;
-        app.keeps_state() || (self.trigger.kind == StreamKind::Events && !app.host.has_old_bundle)
+    /// The records with the same result keep their order. A queue's messages without a key have no order.
+    fn sender_of(&self, record: &StreamRecord) -> Bytes {
+        if self.trigger.kind == StreamKind::ServiceBus && record.view.device.is_empty() {
+            return format!("#{}", record.offset).into();
+        }
+        record.view.device.clone()
     }
 
     /// The partitions that the function reads.
@@ -168,6 +175,11 @@ impl Stop {
 
     pub(crate) fn is_set(&self) -> bool {
         *self.0.borrow() || self.0.has_changed().is_err()
+    }
+
+    /// The signal, for [`crate::app::InvokeOptions::stop`].
+    pub(crate) fn signal(&self) -> watch::Receiver<bool> {
+        self.0.clone()
     }
 
     /// Returns when it has to stop.

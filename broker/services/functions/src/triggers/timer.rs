@@ -337,7 +337,9 @@ impl Timer {
                     return self.give_up(&reason);
                 }
                 Err(CallError::Crashed { .. }) => delays.next_delay(),
-                Err(CallError::Refused(reason)) => return self.give_up(&reason),
+                Err(CallError::Refused(reason) | CallError::OutputRejected(reason)) => {
+                    return self.give_up(&reason);
+                }
                 Err(error) => {
                     let error = error.into_failure();
                     count += 1;

@@ -1,4 +1,4 @@
-//! Poison records as dead letters, through the REST API of the delivery service.
+//! Failed records as dead letters, through the REST API of the delivery service.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -50,7 +50,21 @@ pub async fn request(mount: Arc<dyn HttpMount>, method: &str, target: &str, body
     (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap_or(Json::Null))
 }
 
-/// A hub whose function always throws.
+/// Sends a request about the dead letters of the function `app.f`.
+pub async fn call(rig: &Rig, method: &str, rest: &str, body: Json) -> Json {
+    let delivery = Delivery::new(rig.world.node(1), DeliveryOptions::default());
+    delivery.add_owners(rig.services[0].dead_letter_owners());
+    let (status, answer) = request(delivery, method, &format!("{LETTERS}{rest}"), &body).await;
+    assert!(status < 300, "{answer}");
+    answer
+}
+
+/// The dead letters of the function `app.f`.
+pub async fn letters(rig: &Rig) -> Vec<Json> {
+    call(rig, "GET", "", Json::Null).await["items"].as_array().unwrap().clone()
+}
+
+/// A hub whose function throws for every record except `0`.
 struct Hub {
     rig: Rig,
     delivery: Arc<Delivery>,
@@ -58,14 +72,20 @@ struct Hub {
 
 impl Hub {
     fn new(kind: &'static str) -> Hub {
-        let rig = Rig::with(1, 1, kind, handler(|_, _| throws("broken")), |options| options);
+        let broken =
+            handler(
+                |_, call| if bodies(&call.inputs[0].1) == ["0"] { outputs(&[]) } else { throws("broken") },
+            );
+        let rig = Rig::with(1, 1, kind, broken, |options| options);
         rig.world.create_device("d");
         let delivery = Delivery::new(rig.world.node(1), DeliveryOptions::default());
         delivery.add_owners(rig.services[0].dead_letter_owners());
         Hub { rig, delivery }
     }
 
+    /// Another device's record shows that the function works.
     async fn deploy(&self, cardinality: &str) {
+        self.rig.world.send("other", "0");
         let functions = json!([{ "name": "f", "bindings": [
             { "type": "eventHubTrigger", "direction": "in", "name": "e", "cardinality": cardinality },
             { "type": "command", "direction": "out", "name": "commands" },
@@ -118,14 +138,13 @@ async fn a_failed_batch_is_listed_and_its_records_are_resent_one_by_one() {
             body: body.into(),
             endpoints: endpoints::TELEMETRY,
             system: vec![SystemPropertyRow { id, value: "s".into() }],
-            properties: vec![property("unit", "bar"), property("iothub-poison-reason", "forged")],
+            properties: vec![property("unit", "bar")],
             ..EventRow::default()
         });
     }
+    let end = hub.rig.world.end(0) + 1;
     hub.deploy("many").await;
     hub.rig.until_processed(GROUP, 1).await;
-    let (_, properties) = hub.rig.world.records_from("functionPoison").remove(0);
-    assert_eq!((&*properties["unit"], &*properties["iothub-poison-reason"]), ("bar", "broken"));
     let status = hub.until_counted(3).await;
     let entry = &status["endpoints"][0];
     assert_eq!((&entry["name"], &entry["lastError"]), (&json!("function:app.f"), &Json::Null));
@@ -148,7 +167,7 @@ async fn a_failed_batch_is_listed_and_its_records_are_resent_one_by_one() {
     assert_eq!(serde_json::from_slice::<Json>(properties).unwrap()[0]["unit"], "bar");
     let left = hub.call("GET", LETTERS, Json::Null).await["items"][0].clone();
     assert_eq!((&left["reason"], &left["nextAttemptTime"]), (&json!("still broken"), &Json::Null));
-    assert_eq!(hub.rig.world.records_from("functionPoison").len(), 3);
+    assert_eq!(hub.rig.world.end(0), end, "the stream gets no copies");
 
     hub.call("POST", &format!("{LETTERS}/delete"), json!({ "ids": [left["id"]] })).await;
     assert_eq!(hub.until_counted(0).await["endpoints"], json!([]));
@@ -252,9 +271,12 @@ async fn a_run_that_has_lost_its_partition_stores_no_dead_letter() {
     let hub = Hub::new("fake");
     let (world, partition) = (&hub.rig.world, PartitionId(0));
     let node = world.node(1);
-    hub.repair(Arc::new(move |_: u64, _: String, _: Invocation| {
+    hub.repair(Arc::new(move |_: u64, _: String, call: Invocation| {
         let node = node.clone();
         let losing = async move {
+            if bodies(&call.inputs[0].1) == ["0"] {
+                return outputs(&[]);
+            }
             fleetline_hub::stream::Hub::claim(node.as_ref(), partition, GROUP, MemberId(77), 1000)
                 .await
                 .unwrap();
@@ -264,7 +286,8 @@ async fn a_run_that_has_lost_its_partition_stores_no_dead_letter() {
     }));
     world.send("d", "1");
     hub.deploy("one").await;
-    status_with(&hub.rig, "lastError", "broken").await;
+    // The record, the witness, and the two attempts that confirm the failure.
+    world.until(|| hub.rig.workers.calls() >= 4).await;
     hub.rig.services[0].set_enabled("app", "f", false).await.unwrap();
     world.until(|| world.members(GROUP).is_empty()).await;
     assert!(world.documents(DOCUMENTS).is_empty());

@@ -379,6 +379,7 @@ pub fn options(scratch: &std::path::Path) -> FunctionsOptions {
         scale_interval: Duration::from_millis(50),
         revoke_grace: Duration::from_millis(500),
         stop_grace: Duration::ZERO,
+        witness_wait: Duration::from_millis(100),
         skip_interval: Duration::from_millis(50),
         ..FunctionsOptions::new(scratch)
     }

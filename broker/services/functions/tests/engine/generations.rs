@@ -74,7 +74,8 @@ async fn a_deployment_neither_waits_for_a_timer_nor_repeats_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_partition_is_handed_over_when_its_own_invocation_has_finished() {
     let (release, handler) = slow();
-    let rig = Rig::new(1, 2, handler);
+    let revoke_grace = std::time::Duration::from_secs(3600);
+    let rig = Rig::with(1, 2, "fake", handler, |options| FunctionsOptions { revoke_grace, ..options });
     let devices = [0, 1].map(|partition| rig.world.device_in(partition, 0));
     rig.world.send(&devices[0], "0");
     rig.deploy("app", json!([reader(false)])).await;
@@ -106,7 +107,44 @@ async fn a_rollback_takes_the_partitions_from_a_version_that_hangs() {
     rig.services[0].rollback("app", 1).await.unwrap();
     rig.until_processed(GROUP, 1).await;
     assert_eq!(rig.workers.bodies().iter().filter(|body| *body == "0").count(), 2);
-    assert_eq!(rig.world.records_from("functionPoison").len(), 0);
+    assert_eq!(rig.world.documents("route/parked/").len(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_corrected_setting_takes_the_partitions_from_an_invocation_that_hangs() {
+    let (_release, hangs) = slow();
+    let rig = Rig::new(1, 1, hangs);
+    rig.world.send("d", "0");
+    rig.deploy_with("app", json!([reader(false)]), json!({ "functionTimeout": "00:30:00" })).await;
+    rig.world.until(|| rig.workers.calls() == 1).await;
+    *rig.workers.handler.lock() = handler(|_, _| outputs(&[]));
+    rig.services[0]
+        .set_settings("app", [("DATABASE".to_owned(), "standby".to_owned())].into())
+        .await
+        .unwrap();
+    rig.until_processed(GROUP, 1).await;
+    assert_eq!(rig.workers.bodies(), ["0", "0"]);
+    assert_eq!(rig.services[0].status("app").await.unwrap()["nodes"][0]["draining"], true);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disabled_function_starts_no_invocation_that_has_waited_for_its_limit() {
+    let (release, handler) = slow();
+    let revoke_grace = std::time::Duration::from_secs(3600);
+    let rig = Rig::with(1, 4, "fake", handler, |options| FunctionsOptions {
+        revoke_grace,
+        concurrency: 1,
+        ..options
+    });
+    (0..4).for_each(|partition| rig.world.send(&rig.world.device_in(partition, 0), "0"));
+    rig.deploy("app", json!([reader(false)])).await;
+    let runs = || rig.services[0].core.stats("app", "f").positions().len();
+    rig.world.until(|| rig.workers.calls() == 1 && runs() == 4).await;
+    rig.services[0].set_enabled("app", "f", false).await.unwrap();
+    rig.world.until(|| runs() == 1).await;
+    drop(release);
+    rig.world.until(|| rig.world.members(GROUP).is_empty()).await;
+    assert_eq!(rig.workers.calls(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -220,5 +258,5 @@ async fn the_invocations_of_one_crash_are_repeated_concurrently() {
     (0..4).for_each(|partition| rig.world.send(&rig.world.device_in(partition, 0), "1"));
     rig.deploy("app", json!([reader(false)])).await;
     rig.until_processed(GROUP, 4).await;
-    assert_eq!((rig.workers.calls(), rig.world.records_from("functionPoison").len()), (8, 0));
+    assert_eq!((rig.workers.calls(), rig.world.documents("route/parked/").len()), (8, 0));
 }

@@ -1,12 +1,10 @@
-//! The lag of functions that are blocked or disabled, and their health issues.
+//! The lag of functions that are blocked or disabled, and what they keep from retention.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleetline_devices::EventRow;
 use fleetline_hub::named_streams::{self, StreamRetention};
-use fleetline_runtime::Service;
-use fleetline_runtime::health::Finding;
+use fleetline_runtime::{Service, losses};
 use fleetline_types::PartitionId;
 use serde_json::{Value as Json, json};
 
@@ -50,32 +48,21 @@ async fn until_lag(rig: &Rig, records: u64) -> Json {
     function
 }
 
-fn issue(rig: &Rig, id: &str) -> Option<Finding> {
-    rig.services.iter().flat_map(|service| service.health_issues()).find(|issue| issue.id == id)
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn records_that_arrive_behind_a_blocked_record_are_counted_and_reported() {
+async fn records_that_arrive_behind_a_blocked_record_are_counted() {
     let (rig, partitions) = deployed().await;
     send(&rig, partitions[1], "hang");
     rig.world.until(|| rig.workers.calls() == 3).await;
     (0..30).for_each(|_| send(&rig, partitions[1], "waits"));
     until_lag(&rig, 31).await;
-    assert_eq!(issue(&rig, "function-behind"), None);
 
     rig.world.hub.advance(HOUR_MS + 1);
     send(&rig, partitions[0], "passes");
     assert!(until_lag(&rig, 31).await["lagAgeMs"].as_u64() > Some(HOUR_MS));
-    rig.world.until(|| issue(&rig, "function-behind").is_some()).await;
-    let what = issue(&rig, "function-behind").unwrap().what;
-    assert!(
-        what.contains("app/f") && what.contains("in partition 1 of the stream orders: 31 records"),
-        "{what}"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disabled_function_has_a_lag_and_its_loss_outlasts_a_change_of_settings() {
+async fn a_disabled_function_has_a_lag_and_is_a_reader_whose_loss_is_stored() {
     let (rig, partitions) = deployed().await;
     rig.services[0].set_enabled("app", "f", false).await.unwrap();
     for service in &rig.services {
@@ -86,18 +73,23 @@ async fn a_disabled_function_has_a_lag_and_its_loss_outlasts_a_change_of_setting
     }
     (0..5).for_each(|_| send(&rig, partitions[0], "waits"));
     until_lag(&rig, 5).await;
-    rig.world.hub.advance(HOUR_MS + 1);
-    rig.world.until(|| issue(&rig, "function-behind").is_some()).await;
+    let readers = rig.services[0].clone().readers().remove(0);
+    let found = readers.of_partition(partitions[0]).await.unwrap();
+    assert_eq!((found.len(), found[0].name.as_str()), (1, "app/f"));
+    assert!(found[0].groups.contains(&"$fn-app-f".to_owned()));
+    assert_eq!(readers.of_partition(PartitionId(0)).await.unwrap(), []);
 
     rig.world.hub.trim(partitions[0].0, 3);
-    rig.world.until(|| issue(&rig, "function-lost-records").is_some()).await;
-    rig.services[0].set_settings("app", BTreeMap::from([("A".to_owned(), "1".to_owned())])).await.unwrap();
     rig.services[0].set_enabled("app", "f", true).await.unwrap();
     until_lag(&rig, 0).await;
-    rig.world.until(|| issue(&rig, "function-behind").is_none()).await;
-    let what = issue(&rig, "function-lost-records").unwrap().what;
-    assert!(what.contains("2 records of partition 0 of the stream orders"), "{what}");
+    let lost = losses::unacknowledged(&*rig.services[0].core.devices).await.unwrap();
+    assert_eq!(Vec::from_iter(lost), [("function:app/f".to_owned(), 2)]);
+}
 
-    rig.services[0].delete("app").await.unwrap();
-    rig.world.until(|| issue(&rig, "function-lost-records").is_none()).await;
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_has_not_loaded_an_app_does_not_know_its_readers() {
+    let (mut rig, partitions) = deployed().await;
+    rig.stop_hosting(2);
+    rig.services[0].set_enabled("app", "f", false).await.unwrap();
+    assert!(rig.services[1].clone().readers()[0].of_partition(partitions[0]).await.is_err());
 }

@@ -15,6 +15,7 @@ mod instances;
 mod lag;
 mod named_streams;
 mod node_log;
+mod outages;
 mod races;
 mod rejected_outputs;
 mod reservations;

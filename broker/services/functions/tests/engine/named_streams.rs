@@ -46,7 +46,7 @@ fn stored(rig: &Rig, stream: &NamedStream) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_function_moves_records_between_streams_and_poison_goes_to_the_device_stream() {
+async fn a_function_moves_records_between_streams_and_keeps_a_bad_record() {
     let rig = rig();
     let (input, output) = (create(&rig, "input", 3).await, create(&rig, "Output", 1).await);
     rig.world.send("pump", "telemetry");
@@ -54,15 +54,11 @@ async fn a_function_moves_records_between_streams_and_poison_goes_to_the_device_
     let mut forward = function("f", "INPUT", "output");
     forward["retry"] = json!({ "max": 0 });
     rig.deploy("app", json!([forward])).await;
-    rig.world
-        .until(|| stored(&rig, &output).len() >= 2 && !rig.world.records_from("functionPoison").is_empty())
-        .await;
+    rig.world.until(|| stored(&rig, &output).len() >= 2).await;
     assert_eq!(stored(&rig, &output), ["f:one", "f:two"]);
     assert_eq!(stored(&rig, &input), ["one", "bad", "two"]);
-    let (body, properties) = rig.world.records_from("functionPoison").remove(0);
-    let place =
-        ["stream", "partition", "offset"].map(|name| properties[&format!("iothub-poison-{name}")].clone());
-    assert_eq!((body.as_str(), place), ("bad", ["input", "2", "1"].map(str::to_owned)));
+    let letters = super::dead_letters::letters(&rig).await;
+    assert_eq!((letters.len(), &letters[0]["reason"]), (1, &json!("can't be")));
 
     // The function follows the name to a stream that is created again.
     named_streams::delete(rig.world.node(1).as_ref(), "input").await.unwrap();

@@ -224,8 +224,12 @@ async fn a_node_that_missed_a_deletion_stores_no_new_checkpoint() {
 async fn a_node_that_missed_a_deletion_stores_no_dead_letter() {
     let rig = replace_app_unnoticed("alarms", "alarms").await;
     let world = &rig.world;
-    *rig.workers.handler.lock() = handler(|_, _| throws("broken"));
+    *rig.workers.handler.lock() = handler(|_, call| match &*super::fakes::bodies(&call.inputs[0].1)[0] {
+        "2" => throws("broken"),
+        _ => outputs(&[]),
+    });
     world.send("d", "2");
+    world.send("other", "3");
     world.until(|| world.members("alarms").is_empty() || world.checkpoint(0, "alarms") != Some(1)).await;
     assert_eq!(world.documents("route/parked/"), []);
 }

@@ -32,7 +32,8 @@ impl Hub {
         let valve = rig.world.device_in(partition, 1);
         let target = valve.clone();
         *rig.workers.handler.lock() = handler(move |_, invocation| {
-            let bodies = bodies(&invocation.inputs[0].1);
+            let mut bodies = bodies(&invocation.inputs[0].1);
+            bodies.retain(|body| body != "\"quiet\"");
             if bodies == ["\"bad\""] {
                 return throws("bad");
             }
@@ -73,10 +74,19 @@ impl Hub {
         self.rig.world.end(0)
     }
 
+    /// Another sender's record, for which the function sends no command.
+    fn send_other(&self) {
+        self.rig.world.send(&self.rig.world.device_in(0, 3), "\"quiet\"");
+    }
+
     /// Creates the valve and connects it. Returns the epoch of its session.
     fn connect(&self) -> u64 {
-        let (hub, key) = (&self.rig.world.hub, DeviceKey::device(&self.valve));
         self.rig.world.create_device(&self.valve);
+        self.open_session()
+    }
+
+    fn open_session(&self) -> u64 {
+        let (hub, key) = (&self.rig.world.hub, DeviceKey::device(&self.valve));
         let auth_version = hub.view(&key).device.auth_version;
         hub.apply_to(
             &key,
@@ -175,6 +185,7 @@ async fn the_commands_for_an_absent_device_are_resent_without_the_function() {
         let hub = Hub::new(partition);
         hub.rig.world.create_device(&hub.valve);
         hub.send(0..55);
+        hub.send_other();
         hub.deploy(cardinality).await;
         hub.rig.until_processed(GROUP, 2).await;
         let letters = hub.letters().await;
@@ -198,11 +209,27 @@ async fn the_commands_for_an_absent_device_are_resent_without_the_function() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn commands_wait_for_an_absent_device_while_the_function_has_no_other_work() {
+    for partition in [0, 1] {
+        let hub = Hub::new(partition);
+        hub.rig.world.create_device(&hub.valve);
+        let end = hub.send(0..80);
+        hub.deploy("one").await;
+        // The waiting record, and the next records that were tried as witnesses.
+        hub.rig.world.until(|| hub.rig.workers.calls() >= QUEUE_MAX + 1 + 8).await;
+        let epoch = hub.open_session();
+        assert_eq!(hub.receive(epoch, || hub.has_passed(end)).await, texts(0..80));
+        assert_eq!((hub.letters().await.len(), hub.rig.workers.bodies()), (0, texts(0..80)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stuck_device_is_waited_for_once() {
     for partition in [0, 1] {
         let hub = Hub::new(partition);
         let (epoch, world) = (hub.connect(), &hub.rig.world);
         hub.send(0..51);
+        hub.send_other();
         hub.deploy("one").await;
         world.until(|| hub.queued().len() == QUEUE_MAX).await;
         world.advance(Duration::from_secs(10));
@@ -234,6 +261,7 @@ async fn a_device_that_has_fallen_far_behind_is_not_waited_for() {
         world.advance(Duration::from_secs(5));
         hub.take(epoch);
         hub.send(50 + round * 2..52 + round * 2);
+        hub.send_other();
         hub.rig.until_processed(GROUP, 2).await;
     }
     assert_eq!(world.documents(DOCUMENTS).len(), 150);
@@ -255,6 +283,7 @@ async fn a_device_that_is_always_too_slow_delays_its_partition_only_so_far() {
         world.advance(Duration::from_secs(2));
         hub.take(epoch);
         hub.send(0..4);
+        hub.send_other();
         rounds += 1;
     }
     assert!(rounds >= 60, "{rounds}");
@@ -327,7 +356,8 @@ async fn an_http_caller_waits_for_a_device_or_gets_an_error() {
         tokio::spawn(async move { request(mount, "GET", "/apps/app/api/f", &Json::Null).await.0 })
     };
     status_with(&hub.rig, "name", "f").await;
-    assert_eq!(call().await.unwrap(), 500);
+    assert_eq!(call().await.unwrap(), 424);
+    status_with(&hub.rig, "lastError", &format!("the command for {}", hub.valve)).await;
     status_with(&hub.rig, "lastError", "is not registered").await;
 
     let (epoch, response) = (hub.connect(), call());

@@ -88,7 +88,7 @@ async fn a_worker_that_does_not_start() {
     *rig.workers.broken.lock() = None;
     rig.until_processed(GROUP, 1).await;
     assert_eq!(rig.workers.bodies(), ["1"]);
-    assert_eq!(rig.world.records_from("functionPoison").len(), 0);
+    assert_eq!(rig.world.documents("route/parked/").len(), 0);
 }
 
 /// A node whose workers don't start leaves the work to one whose do.

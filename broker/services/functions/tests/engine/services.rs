@@ -50,7 +50,7 @@ async fn serve(listener: TcpListener, requests: Arc<Mutex<Requests>>, script: Sc
 }
 
 /// Runs a function with these bindings for `records` records. It gives `value` to its output `out`. Returns the requests
-/// to the service, and the reasons of the poison records.
+/// to the service, and the reasons of the dead letters.
 async fn run(bindings: &[Json], value: Json, records: usize, script: Script) -> (Requests, Vec<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -71,9 +71,9 @@ async fn run(bindings: &[Json], value: Json, records: usize, script: Script) -> 
     rig.services[0].deploy("app", archive, settings).await.unwrap();
     rig.until_processed("$fn-app-f", 1).await;
     server.abort();
-    let poison = rig.world.records_from("functionPoison");
-    let requests = std::mem::take(&mut *requests.lock());
-    (requests, poison.into_iter().map(|(_, properties)| properties["iothub-poison-reason"].clone()).collect())
+    let reason = |letter: &Json| letter["reason"].as_str().unwrap().to_owned();
+    let reasons = super::dead_letters::letters(&rig).await.iter().map(reason).collect();
+    (std::mem::take(&mut *requests.lock()), reasons)
 }
 
 fn paths(requests: &Requests) -> Vec<&str> {

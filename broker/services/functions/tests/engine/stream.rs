@@ -1,4 +1,4 @@
-//! Functions that the stream starts: order, retries, poison, crashes, fencing, unknown outcomes.
+//! Functions that the stream starts: order, retries, dead letters, crashes, fencing, unknown outcomes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use fleetline_workers::WorkerError;
 use serde_json::{Value as Json, json};
 use tokio::sync::Semaphore;
 
+use super::dead_letters::letters;
 use super::fakes::{Answer, Handler, Rig, bodies, handler, outputs, throws};
 use super::world::Fault;
 
@@ -138,9 +139,9 @@ async fn order_of_a_partition() {
     assert_eq!(ids.len(), seen.len());
 }
 
-/// A failing batch is tried as its policy says, with the context; then it is poison, and the next goes on.
+/// A failing batch is tried as its policy says, with the context; then it is a dead letter, because another device's record succeeds.
 #[tokio::test(flavor = "multi_thread")]
-async fn retries_and_poison() {
+async fn retries_and_a_dead_letter() {
     let rig = Rig::new(
         1,
         1,
@@ -154,10 +155,14 @@ async fn retries_and_poison() {
     );
     let retry = json!({ "retry": { "max": 2 } });
     let host = json!({ "extensions": { "eventHubs": { "maxEventBatchSize": 1 } } });
+    ["\"ok\"", "\"bad\""].iter().for_each(|body| rig.world.send("d", body));
+    rig.world.send("other", "\"after\"");
     rig.deploy_with("app", app(true, retry), host).await;
-    ["\"ok\"", "\"bad\"", "\"after\""].iter().for_each(|body| rig.world.send("d", body));
     rig.until_processed(GROUP, 1).await;
-    assert_eq!(rig.workers.bodies(), ["\"ok\"", "\"bad\"", "\"bad\"", "\"bad\"", "\"after\""]);
+    let mut order = rig.workers.bodies();
+    let failures = order.len() - 2;
+    order.dedup();
+    assert_eq!(order, ["\"ok\"", "\"bad\"", "\"after\"", "\"bad\""]);
     let seen = rig.workers.seen.lock().clone();
     let contexts: Vec<_> = seen[1..4]
         .iter()
@@ -169,21 +174,14 @@ async fn retries_and_poison() {
     let error = Some("can't be".to_owned());
     assert_eq!(contexts, [(0, 2, None), (1, 2, error.clone()), (2, 2, error)]);
     assert!(seen[1].2.id == seen[2].2.id && seen[2].2.id == seen[3].2.id);
-    let poison = rig.world.records_from("functionPoison");
-    assert_eq!(poison.len(), 1);
-    let (body, properties) = &poison[0];
-    assert_eq!(body, "\"bad\"");
-    let expected = [
-        ("iothub-poison-function", "app/f"),
-        ("iothub-poison-reason", "can't be"),
-        ("iothub-poison-offset", "1"),
-        ("iothub-poison-partition", "0"),
-        ("iothub-poison-count", "1"),
-    ];
-    expected.iter().for_each(|(name, value)| assert_eq!(properties[*name], *value));
+    let letters = letters(&rig).await;
+    assert_eq!(
+        (letters.len(), &letters[0]["reason"], &letters[0]["key"]),
+        (1, &json!("can't be"), &json!("d"))
+    );
     let status = rig.services[0].status("app").await.unwrap();
     let function = &status["functions"][0];
-    assert_eq!((&function["failures"], &function["poison"]), (&json!(3), &json!(1)));
+    assert_eq!((&function["failures"], &function["poison"]), (&json!(failures), &json!(1)));
     assert_eq!(function["lastError"], "can't be");
 }
 
@@ -211,11 +209,12 @@ async fn crashes() {
     rig.world.send("d", "1");
     rig.until_processed(GROUP, 1).await;
     assert_eq!((rig.workers.calls(), command_bodies(&rig, "d")), (3, vec!["1".to_owned()]));
-    assert_eq!(rig.world.records_from("functionPoison").len(), 0);
+    assert_eq!(rig.world.documents("route/parked/").len(), 0);
     rig.world.send("d", "\"bad\"");
+    rig.world.until(|| rig.workers.calls() >= 6).await;
+    rig.world.send("other", "2");
     rig.until_processed(GROUP, 1).await;
-    assert_eq!(rig.workers.calls(), 6);
-    assert!(rig.world.records_from("functionPoison")[0].1["iothub-poison-reason"].contains("ended 3 times"));
+    assert!(letters(&rig).await[0]["reason"].as_str().unwrap().contains("the worker ended"));
 }
 
 /// A record that ends the worker takes down what runs beside it, and only itself is given up.
@@ -237,10 +236,11 @@ async fn crashes_in_company() {
     devices[1..].iter().for_each(|device| rig.world.send(device, "1"));
     rig.world.send(&devices[0], "\"bad\"");
     rig.deploy("app", app(true, json!({}))).await;
+    rig.world.until(|| devices[1..].iter().all(|device| !command_bodies(&rig, device).is_empty())).await;
+    rig.world.send(&devices[0], "2");
     rig.until_processed(GROUP, 4).await;
-    let poison: Vec<String> =
-        rig.world.records_from("functionPoison").into_iter().map(|(body, _)| body).collect();
-    assert_eq!(poison, ["\"bad\""]);
+    let keys: Vec<Json> = letters(&rig).await.iter().map(|letter| letter["key"].clone()).collect();
+    assert_eq!(keys, [json!(devices[0])]);
     devices[1..].iter().for_each(|device| assert_eq!(command_bodies(&rig, device), ["1"]));
 }
 
@@ -253,7 +253,7 @@ async fn a_function_that_does_not_load_for_a_while() {
     (0..3).for_each(|number| rig.world.send("d", &number.to_string()));
     rig.until_processed(GROUP, 1).await;
     assert_eq!(rig.workers.bodies(), ["0", "1", "2"]);
-    assert_eq!(rig.world.records_from("functionPoison").len(), 0);
+    assert_eq!(rig.world.documents("route/parked/").len(), 0);
     // The one that looked what functions there are, the two without any, and the one that works.
     assert_eq!(rig.workers.starts(), 4);
 }
@@ -339,47 +339,26 @@ async fn a_dead_owner_is_replaced() {
     assert!(seen[1].0 != owner && seen[0].2.id == seen[1].2.id);
 }
 
-/// With an extension bundle before version 4, records come one by one: those of a device in order, those of others meanwhile; effects in the records' order.
+/// A partition's records run one at a time, whatever the extension bundle is. So a stop can't discard finished invocations.
 #[tokio::test(flavor = "multi_thread")]
 async fn single_records() {
-    let gate = Arc::new(Semaphore::new(0));
-    let held = gate.clone();
-    let gated: Handler = Arc::new(move |_, _, invocation| {
-        let held = held.clone();
-        Box::pin(async move {
-            let device = metadata(&invocation, "SystemProperties")["iothub-connection-device-id"].clone();
-            let body = bodies(&invocation.inputs[0].1)[0].clone();
-            if body == "0" && device == "slow" {
-                held.acquire().await.unwrap().forget();
-            }
-            outputs(&[("stream", json!([{ "from": device, "body": body }]))])
+    let slow: Handler = Arc::new(|_, _, _| {
+        Box::pin(async {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            outputs(&[])
         })
     });
-    let rig = Rig::new(1, 1, gated);
-    for number in 0..3 {
-        rig.world.send("slow", &number.to_string());
-        rig.world.send("fast", &number.to_string());
-    }
+    let rig = Rig::new(1, 1, slow);
+    (0..6).for_each(|number| rig.world.send(if number < 3 { "a" } else { "b" }, &number.to_string()));
     let host = json!({ "extensionBundle": { "version": "[3.*, 4.0.0)" } });
     rig.deploy_with("app", app(false, json!({})), host).await;
-    // The fast one's are done while the slow one's first waits, and its second isn't begun.
-    rig.world.until(|| rig.workers.calls() == 4).await;
-    assert_eq!(rig.world.records_from("functionOutput").len(), 0);
-    gate.add_permits(1);
     rig.until_processed(GROUP, 1).await;
-    let made: Vec<String> =
-        rig.world.records_from("functionOutput").into_iter().map(|(body, _)| body).collect();
-    let expected: Vec<String> = (0..3)
-        .flat_map(|n| {
-            ["slow", "fast"].map(|device| json!({ "from": device, "body": n.to_string() }).to_string())
-        })
-        .collect();
-    assert_eq!(made, expected);
+    assert_eq!(rig.workers.bodies(), ["0", "1", "2", "3", "4", "5"]);
 }
 
-/// One bad record of several is poison alone.
+/// Of several records, only the bad record becomes a dead letter.
 #[tokio::test(flavor = "multi_thread")]
-async fn single_poison() {
+async fn one_bad_record() {
     let rig = Rig::new(
         1,
         1,
@@ -391,7 +370,7 @@ async fn single_poison() {
     (0..3).for_each(|number| rig.world.send("d", &number.to_string()));
     rig.deploy("app", app(false, json!({}))).await;
     rig.until_processed(GROUP, 1).await;
-    assert_eq!(rig.world.records_from("functionPoison").len(), 1);
+    assert_eq!(rig.world.documents("route/parked/").len(), 1);
     assert_eq!(rig.world.records_from("functionOutput").len(), 2);
 }
 
@@ -419,18 +398,23 @@ async fn effects_beyond_one_commit() {
     rig.deploy("app", app(true, json!({}))).await;
     rig.until_processed(GROUP, 1).await;
     assert_eq!(rig.world.records_from("functionOutput").len(), 12_000);
-    assert_eq!(rig.world.records_from("functionPoison").len(), 0);
+    assert_eq!(rig.world.documents("route/parked/").len(), 0);
     // The function runs a second time for only a few records.
-    let bodies = rig.workers.bodies().len();
+    let records = rig.workers.bodies().len();
     let calls = rig.workers.calls();
-    assert!(bodies < 600 && calls < 400 / 8 * 3 / 2, "{bodies} records in {calls} calls");
+    assert!(records < 600 && calls < 400 / 8 * 3 / 2, "{records} records in {calls} calls");
 
-    let rig = Rig::new(1, 1, handler(move |_, _| outputs(&[("stream", json!(vec![1; 300]))])));
+    let many = |_: &str, call: &Invocation| match &*bodies(&call.inputs[0].1)[0] {
+        "1" => outputs(&[("stream", json!(vec![1; 300]))]),
+        _ => outputs(&[]),
+    };
+    let rig = Rig::new(1, 1, handler(many));
     rig.world.send("d", "1");
+    rig.world.send("other", "2");
     rig.deploy("app", app(true, json!({}))).await;
     rig.until_processed(GROUP, 1).await;
-    let poison = rig.world.records_from("functionPoison");
-    assert!(poison[0].1["iothub-poison-reason"].contains("fit into one commit"), "{poison:?}");
+    let letters = letters(&rig).await;
+    assert!(letters[0]["reason"].as_str().unwrap().contains("fit into one commit"), "{letters:?}");
     assert_eq!(rig.world.records_from("functionOutput").len(), 0);
 }
 

@@ -1,10 +1,13 @@
 // Functions: what they are, how they do, what they said last.
 
 import * as api from "../api.js";
+import { confirmDialog } from "../dialog.js";
 import { append, empty, fill, h, icon, problem, setText } from "../dom.js";
 import { spark } from "../chart.js";
 import { count, millis, short, time } from "../format.js";
 import { allFunctions } from "../function-status.js";
+import * as hub from "../hub.js";
+import * as store from "../store.js";
 
 const REFRESH_MS = 2000;
 /** Points of the line of calls: five minutes. */
@@ -13,13 +16,25 @@ const STATES = { running: "good", partly: "warn", starting: "warn", stopped: "",
 /** States that one word doesn't tell. */
 const TEXTS = { partly: "not on all nodes" };
 
-function card(name) {
+/** @param {string} app */
+function restartButton(app) {
+  const restart = () => confirmDialog(`Restart ${app}?`, "All functions of the app get new workers. Running invocations can finish first.", "Restart",
+    () => hub.call("POST", `hub/functions/${encodeURIComponent(app)}/restart`));
+  return h("button", { type: "button", onclick: restart }, "Restart app");
+}
+
+/**
+ * @param {string} name
+ * @param {string} app
+ */
+function card(name, app) {
   const badge = h("span", { class: "badge" }), kind = h("span", { class: "kind" });
   const figures = Object.fromEntries(["calls", "failures", "duration", "lag"].map((key) => [key, h("dd")]));
   const logs = h("div", { class: "logs", tabindex: "0", "aria-label": `Log of ${name}` }), error = h("div");
   const plot = h("div", { class: "spark", "aria-hidden": "true" });
   const element = h("section", { class: "panel function", "aria-label": name },
-    h("header", null, icon("functions", "small"), h("h2", null, name), kind, h("span", { class: "spring" }), badge),
+    h("header", null, icon("functions", "small"), h("h2", null, name), kind, h("span", { class: "spring" }), badge,
+      store.session.may.changeFunctions && restartButton(app)),
     h("dl", { class: "figures" }, [["Calls", "calls"], ["Failures", "failures"], ["Duration", "duration"], ["Lag", "lag"]].map(([text, key]) => h("div", null, h("dt", null, text), figures[key]))),
     plot, error, logs);
   const rates = [[], []];
@@ -77,7 +92,7 @@ export function functions(element) {
       const key = `${one.app ?? ""}/${one.name}`;
       names.add(key);
       if (!cards.has(key)) {
-        cards.set(key, card(one.name));
+        cards.set(key, card(one.name, one.app));
         grid.append(cards.get(key).element);
       }
       cards.get(key).show(one);

@@ -28,6 +28,8 @@ const POLLS: Retry = Retry::backoff(Duration::from_millis(10), Duration::from_mi
 pub(crate) struct Room {
     /// The number of commands that fit.
     pub(crate) free: usize,
+    /// `false` if the device is unknown or disabled.
+    pub(crate) has_queue: bool,
     /// Whether more room is worth waiting for.
     pub(crate) is_receiving: bool,
     /// Why further commands are rejected.
@@ -38,7 +40,7 @@ pub(crate) struct Room {
 
 impl Room {
     fn none(reason: impl ToString) -> Room {
-        Room { free: 0, is_receiving: false, reason: reason.to_string(), newest_ms: 0 }
+        Room { free: 0, has_queue: false, is_receiving: false, reason: reason.to_string(), newest_ms: 0 }
     }
 }
 
@@ -96,6 +98,7 @@ impl<S: Fn() -> bool + Send + Sync> HubOutputs<'_, S> {
         let connected_ms = view.session.filter(|session| session.connected).map(|session| session.changed_ms);
         let mut room = Room {
             free: QUEUE_MAX.saturating_sub(view.commands as usize),
+            has_queue: true,
             is_receiving: connected_ms.is_some(),
             ..Room::none(DeviceError::QueueFull(key.text()))
         };

@@ -99,7 +99,7 @@ impl Cursor {
                 read = reading => read,
                 () = stop.stopped() => return Filled::Stopped,
             };
-            match read.and_then(|page| self.take(function, page)) {
+            match async { self.take(function, read?).await }.await {
                 Ok(()) => {
                     retry.reset();
                     function.report_progress(self.partition.0);
@@ -147,34 +147,38 @@ impl Cursor {
         RecordBatch { records, next }
     }
 
-    fn take(&mut self, function: &StreamFunction, page: Page) -> Result<(), HubError> {
+    async fn take(&mut self, function: &StreamFunction, page: Page) -> Result<(), HubError> {
         if page.skipped > 0 {
-            tracing::warn!(partition = %self.partition, from = self.position, start = %page.first, "records were deleted by retention or lost to disk damage before their function processed them");
-            function.report_gap(self.partition, page.skipped);
+            function.report_gap(self.partition, Offset(self.position)..page.first).await?;
             self.position = page.first.0;
         }
-        let origin = function.origin();
-        let mut found = Vec::new();
-        // Unlike `Page::records`, this never skips a batch that can't be decoded.
-        for stored in page.batches {
-            let damaged =
-                |error: fleetline_batch::BatchError| HubError::Internal(format!("a stored batch: {error}"));
-            let reader = BatchReader::new(stored.batch).map_err(damaged)?;
-            for (offset, view) in (stored.base_offset.0..).zip(reader) {
-                let record =
-                    StreamRecord { offset, enqueued_ms: stored.enqueued.0, view: view.map_err(damaged)? };
-                if offset >= self.position && wanted(&function.trigger, &origin, &record) {
-                    found.push(record);
-                }
-            }
-        }
-        self.ready.extend(found);
-        self.position = page.next.0;
+        let next = page.next.0;
+        self.ready.extend(wanted_records(function, page, self.position)?);
+        self.position = next;
         Ok(())
     }
+}
 
-    /// Puts a batch back that was too large.
-    pub(crate) fn give_back(&mut self, records: Vec<StreamRecord>) {
-        records.into_iter().rev().for_each(|record| self.ready.push_front(record));
+/// The records of a page that the function wants, from an offset on.
+pub(super) fn wanted_records(
+    function: &StreamFunction,
+    page: Page,
+    from: u64,
+) -> Result<Vec<StreamRecord>, HubError> {
+    let origin = function.origin();
+    let mut found = Vec::new();
+    // Unlike `Page::records`, this never skips a batch that can't be decoded.
+    for stored in page.batches {
+        let damaged =
+            |error: fleetline_batch::BatchError| HubError::Internal(format!("a stored batch: {error}"));
+        let reader = BatchReader::new(stored.batch).map_err(damaged)?;
+        for (offset, view) in (stored.base_offset.0..).zip(reader) {
+            let record =
+                StreamRecord { offset, enqueued_ms: stored.enqueued.0, view: view.map_err(damaged)? };
+            if offset >= from && wanted(&function.trigger, &origin, &record) {
+                found.push(record);
+            }
+        }
     }
+    Ok(found)
 }

@@ -1,4 +1,4 @@
-//! [`DeadLetters`], the poison records and rejected outputs of one function in one partition, as the delivery service keeps and
+//! [`DeadLetters`], the failed records and rejected outputs of one function in one partition, as the delivery service keeps and
 //! resends them.
 //!
 //! The delivery service's courier runs beside the partition's run. It passes each resent record to that run, which processes it
@@ -7,7 +7,7 @@
 //!
 //! Invariant: a dead letter is stored before the checkpoint passes its record, and is deleted after its outputs are delivered.
 //!
-//! Not here: the commands, the quotas and the expiry (`broker/services/delivery`), and the copy in the stream (`poison_records`).
+//! Not here: the commands and the budget (`broker/services/delivery`).
 
 mod output;
 
@@ -17,12 +17,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_delivery::owners::{
-    Batch, Courier, Destination, Failure, Message, Origin, Outbox, Outlet, Output, Outputs, Owner,
-    ParkedMessages,
+    Batch, Courier, Destination, Failure, Message, Origin, Outlet, Output, Outputs, Owner, ParkedMessages,
 };
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_runtime::page::{Page, Record};
-use fleetline_runtime::retry::{Retry, is_transient};
+use fleetline_runtime::retry::Retry;
 use fleetline_types::{Offset, PartitionId, Term, TimestampMs, partition_of_key};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
@@ -45,7 +44,6 @@ pub(super) struct Resent {
 /// See the module's header.
 pub(super) struct DeadLetters {
     log: Arc<Log>,
-    outbox: Arc<Outbox>,
     parked: ParkedMessages,
     retry: Retry,
 }
@@ -71,8 +69,8 @@ impl DeadLetters {
                 run: sender,
             })),
         });
-        let courier = Courier::new(outbox.clone(), log.clone(), partition, Term(epoch));
-        let letters = DeadLetters { log, outbox, parked: courier.parked(), retry: core.retry() };
+        let courier = Courier::new(outbox, log.clone(), partition, Term(epoch));
+        let letters = DeadLetters { log, parked: courier.parked(), retry: core.retry() };
         let resending = courier.resending();
         let handover = core.options.revoke_grace + core.options.session_timeout;
         let retry = core.retry();
@@ -124,22 +122,22 @@ impl DeadLetters {
         self.log.output(Record { offset, enqueued, view: record.view.clone() })
     }
 
+    /// Waits while the budget for dead letters is full, or while they can't be stored.
     async fn store(&self, letters: Vec<Output>, reason: &str, mut stop: Stop) -> bool {
         let mut retry = self.retry;
         loop {
-            match self.parked.add_dead_letters(&letters, reason).await {
-                Ok(()) => return true,
-                Err(error) if is_transient(&error) => {}
+            match self.parked.try_add_dead_letters(&letters, reason).await {
+                Ok(true) => return true,
+                Ok(false) => tokio::select! {
+                    () = self.parked.wait_for_room() => {}
+                    () = stop.stopped() => return false,
+                },
                 Err(error) => {
-                    let reason = format!("its dead letter can't be stored: {error}");
-                    for letter in &letters {
-                        self.outbox.dropped(&String::from_utf8_lossy(letter.message.key()), &reason);
+                    tracing::debug!(partition = %self.log.partition, %error, "storing a dead letter failed");
+                    if !stop.sleep(retry.next_delay()).await {
+                        return false;
                     }
-                    return true;
                 }
-            }
-            if !stop.sleep(retry.next_delay()).await {
-                return false;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Measures the lag of stream functions, whether they run or not, for their status, metrics, scaling and health issues.
+//! Measures the lag of stream functions, whether they run or not, for their status, metrics and scaling.
 //!
 //! A function's first node (see `scaler`) measures all partitions. Other nodes measure the partitions that they process. The
 //! gauges count each partition on one node: the node that processes it, or else the first node.
@@ -21,7 +21,6 @@ pub(crate) async fn watch_lag(core: &Core, apps: &HostedApps) {
     let watch = &core.outages.lag;
     loop {
         sleep(core.options.scale_interval).await;
-        watch.forget_losses(|function| function.split('/').next().and_then(|app| apps.get(app)).is_none());
         let mut functions = Vec::new();
         for app in apps.all() {
             for spec in &app.functions {
@@ -70,13 +69,10 @@ impl StreamFunction {
     }
 
     fn readers(&self, positions: &Positions) -> Vec<Reader> {
-        // The function may have moved to its private group on another node.
-        let mut groups = vec![self.names.private.clone(), self.group.clone()];
-        groups.dedup();
         let reader = |partition| Reader {
             name: self.origin(),
             partition,
-            groups: groups.clone(),
+            groups: self.groups(),
             position: positions.get(&partition).copied(),
         };
         self.partitions().into_iter().map(reader).collect()

@@ -6,7 +6,7 @@
 //! its epoch fences the work in progress.
 //!
 //! A new revision of the function keeps the membership, so a deployment moves no partition between nodes. Each run finishes its
-//! invocation, and the new revision's run follows it at once. A version that is rolled back may hang, so it gets less time.
+//! invocation, and the new revision's run follows it at once. An invocation that hangs is abandoned (`retries.rs`).
 //!
 //! Runs continue while the coordinator doesn't answer, because their own partitions may be healthy. If another member
 //! has taken a partition meanwhile, the run is fenced by its epoch.
@@ -19,7 +19,6 @@ use fleetline_hub::stream::{GroupAssignment, HubError};
 use fleetline_types::{MemberId, PartitionId};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
-use tokio_util::sync::CancellationToken;
 
 use super::consumer_group::MEMBER_PREFIX;
 use super::partition::{Ended, Run};
@@ -45,8 +44,6 @@ struct Member {
     session_timeout: Duration,
     slots: HashMap<PartitionId, Slot>,
     runs: JoinSet<(PartitionId, Ended)>,
-    /// Tells the current runs that an earlier version has become active.
-    rollback: CancellationToken,
 }
 
 /// Stays a member until it has to stop. Then it releases its partitions and leaves.
@@ -61,7 +58,6 @@ pub(crate) async fn member(mut revisions: watch::Receiver<Arc<StreamFunction>>, 
         session_timeout,
         slots: HashMap::new(),
         runs: JoinSet::new(),
-        rollback: CancellationToken::new(),
     };
     member.function.stats.set_member(true);
     member.work(&mut revisions, &mut stop).await;
@@ -110,10 +106,7 @@ impl Member {
                     () = tokio::time::sleep_until(deadline.into()) => break,
                     () = stop.stopped() => return,
                     Ok(()) = revisions.changed() => {
-                        let old = std::mem::replace(&mut self.function, revisions.borrow_and_update().clone());
-                        if self.function.app.version < old.app.version {
-                            std::mem::take(&mut self.rollback).cancel();
-                        }
+                        self.function = revisions.borrow_and_update().clone();
                         self.stop_runs();
                     }
                     Some(ended) = self.runs.join_next_with_id() => {
@@ -201,17 +194,10 @@ impl Member {
 
     fn start(&mut self, partition: PartitionId, epoch: u64, member: MemberId) {
         let (sender, stop) = Stop::new();
-        let (function, rollback) = (self.function.clone(), self.rollback.clone());
+        let function = self.function.clone();
         let run = async move {
             let run = Run::run(function.clone(), partition, epoch, member, stop);
-            let abandoned = async {
-                rollback.cancelled().await;
-                tokio::time::sleep(function.core.options.revoke_grace).await;
-            };
-            tokio::select! {
-                ended = function.app.until_cutoff(run) => (partition, ended.unwrap_or(Ended::Released)),
-                () = abandoned => (partition, Ended::Released),
-            }
+            (partition, function.app.until_cutoff(run).await.unwrap_or(Ended::Released))
         };
         let run = self.runs.spawn(run);
         self.slots.insert(partition, Slot { epoch, stop: sender, run, revoked: None, ended: None });

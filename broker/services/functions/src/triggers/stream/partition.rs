@@ -1,44 +1,48 @@
 //! Processes one partition for one function, from the claim until the partition is released or lost.
 //!
 //! A function that takes many records gets one invocation for each batch. A function that takes single records gets
-//! one invocation for each record. These run one at a time, or else concurrently for different devices
-//! ([`StreamFunction::is_sequential`]). Their outputs are committed in the order of the records, while later invocations run.
+//! one invocation for each record, one at a time.
 //!
 //! If the outputs of an invocation don't fit into an entry, it runs again with fewer records, and so do later
 //! invocations (`batch_size.rs`). For a single record, that is a failure. The size is checked before any output is
 //! delivered.
 //!
-//! Not here: the commits (`store`, `checkpoint`), and resent poison records (`resend`).
+//! Not here: the order of invocations (`batches`), outages (`waiting`, `full_queues`, `ahead`), the commits (`store`,
+//! `checkpoint`), and resent dead letters (`resend`).
 
+mod ahead;
+mod batches;
+mod full_queues;
 mod resend;
 mod store;
+mod waiting;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_bindings::delivery::{Appender, DeliveryError};
 use fleetline_bindings::placement::{self, Outside, Placed};
-use fleetline_devices::{Commit, Op};
-use fleetline_hub::stream::{HubError, ReadFrom};
-use fleetline_types::{MemberId, PartitionId, TimestampMs};
+use fleetline_devices::Op;
+use fleetline_hub::stream::HubError;
+use fleetline_types::{MemberId, PartitionId};
 use fleetline_worker::LogLevel;
-use futures::future::{join, join_all};
 use tokio::sync::mpsc;
 
-use super::batch::{Cursor, Filled, RecordBatch};
+use self::ahead::Ahead;
+use self::full_queues::Queues;
+use super::batch::{Cursor, Filled};
 use super::batch_size::BatchSize;
 use super::checkpoint::Checkpoint;
 use super::commit::Owner;
 use super::dead_letters::{DeadLetters, Resent};
-use super::retries::{Attempted, Job, attempt};
-use super::{Stop, StreamFunction, poison_records};
+use super::retries::{Attempted, Cause, Done, Job, Tries, attempt};
+use super::suspects::Suspects;
+use super::{Stop, StreamFunction};
 use crate::bindings::external_writes::{self, Write};
 use crate::bindings::hub_outputs::{Delay, HubOutputs, Rejected};
 use crate::bindings::keyed_state::KeyedState;
 use crate::bindings::records::{Origin, StreamRecord};
-use crate::config::host_json::Initial;
-use crate::config::spec::StreamKind;
 use crate::external::ExternalError;
 use crate::ids::guid_of;
 use crate::triggers::{caller, record_data};
@@ -60,12 +64,12 @@ impl From<DeliveryError> for Ended {
     }
 }
 
-/// Why an invocation's effects are not committed.
-enum GivenUp {
-    /// The function can't process its records.
-    Poison(String),
-    /// They don't fit into one entry, of which they would take this share.
-    TooLarge { reason: String, share: f64 },
+/// Why an invocation has no outputs to commit.
+struct Failure {
+    cause: Cause,
+    reason: String,
+    /// The share of an entry that its outputs would take, if they don't fit. Otherwise 0.
+    share: f64,
 }
 
 /// See the module's header.
@@ -76,17 +80,28 @@ pub(crate) struct Run {
     stop: Stop,
     appender: Appender,
     delay: Delay,
-    state: KeyedState,
-    /// The records before this offset are processed.
-    position: u64,
     checkpoint: Arc<Checkpoint>,
     origin: Origin,
     dead_letters: DeadLetters,
 }
 
+/// The part of a run that changes with its records.
+struct Progress {
+    /// The records before this offset are processed.
+    position: u64,
+    state: KeyedState,
+    resent: mpsc::Receiver<Resent>,
+    size: BatchSize,
+    ahead: Ahead,
+    suspects: Suspects,
+    queues: Queues,
+}
+
 /// The outputs of an invocation, before any of them is delivered.
+#[derive(Default)]
 struct Checked {
-    commit: Commit,
+    /// The changes for the commit.
+    own: Vec<Op>,
     /// The share of an entry that the commit takes.
     share: f64,
     outside: Vec<Outside>,
@@ -100,13 +115,10 @@ struct Settled<'a> {
     records: &'a [StreamRecord],
     /// The checkpoint that follows them.
     next: u64,
-    /// The share of an entry that it takes.
-    share: f64,
     /// The changes for the commit, each with its position among the invocation's outputs.
     own: Vec<(usize, Op)>,
     /// The outputs that must become dead letters before the commit.
     rejected: Vec<Rejected>,
-    state: BTreeMap<String, Option<Bytes>>,
     poisoned: u64,
     /// Whether the checkpoint can wait, because a repetition would repeat only the invocation and its messages to browsers.
     may_wait: bool,
@@ -134,7 +146,16 @@ impl Run {
         };
         let (dead_letters, resent, resending) = DeadLetters::open(&function, partition, epoch);
         let checkpoint = Arc::new(Checkpoint::new(function.clone(), partition, epoch, stop.clone()));
-        let mut run = Run {
+        let mut progress = Progress {
+            position: 0,
+            state: KeyedState::default(),
+            resent,
+            size: BatchSize::new(function.app.host.event_batch),
+            ahead: Ahead::default(),
+            suspects: Suspects::default(),
+            queues: Queues::default(),
+        };
+        let run = Run {
             checkpoint: checkpoint.clone(),
             dead_letters,
             stop,
@@ -142,15 +163,13 @@ impl Run {
             epoch,
             appender: Appender::default(),
             delay: Delay::default(),
-            state: KeyedState::default(),
-            position: 0,
             origin,
             function,
         };
-        match run.take(member).await {
+        match run.take(member, &mut progress).await {
             Ok(()) => tokio::select! {
                 biased;
-                ended = checkpoint.store_during(run.process(resent)) => ended,
+                ended = checkpoint.store_during(run.process(progress)) => ended,
                 () = resending => Ended::Fenced,
             },
             Err(ended) => ended,
@@ -168,10 +187,10 @@ impl Run {
     }
 
     /// Claims the partition, and finds out where to go on.
-    async fn take(&mut self, member: MemberId) -> Result<(), Ended> {
+    async fn take(&self, member: MemberId, progress: &mut Progress) -> Result<(), Ended> {
         let mut retry = self.function.core.retry();
         loop {
-            match self.try_take(member).await {
+            match self.try_take(member, progress).await {
                 Ok(true) => return Ok(()),
                 Ok(false) | Err(HubError::Fenced { .. }) => return Err(Ended::Fenced),
                 Err(error) => {
@@ -179,14 +198,14 @@ impl Run {
                     tracing::debug!(partition = %self.partition, group = self.function.group, %error, "claim failed");
                 }
             }
-            if !self.stop.sleep(retry.next_delay()).await {
+            if !self.stop.clone().sleep(retry.next_delay()).await {
                 return Err(Ended::Released);
             }
         }
     }
 
     /// `false` when the function has left this group, or its version was deleted.
-    async fn try_take(&mut self, member: MemberId) -> Result<bool, HubError> {
+    async fn try_take(&self, member: MemberId, progress: &mut Progress) -> Result<bool, HubError> {
         let StreamFunction { core, app, spec, group, .. } = self.function.as_ref();
         // A deletion removes the epoch with the checkpoint, so the partition would accept this claim.
         if app.is_deleted().await? {
@@ -197,21 +216,13 @@ impl Run {
         if app.is_deleted().await? || self.function.has_left_group(self.partition).await? {
             return Ok(false);
         }
-        self.position = match found.next {
+        progress.position = match found.next {
             Some(next) => next.0,
             None => {
-                let from = match app.host.initial {
-                    // `host.json` describes only event hubs, and a queue keeps its messages for its first reader.
-                    _ if self.function.trigger.kind == StreamKind::ServiceBus => ReadFrom::Earliest,
-                    Initial::Start => ReadFrom::Earliest,
-                    Initial::End if self.function.is_stream_new => ReadFrom::Earliest,
-                    Initial::End => ReadFrom::Latest,
-                    Initial::Time(ms) => ReadFrom::Time(TimestampMs(ms)),
-                };
                 let copied = self.function.copied_checkpoint(self.partition).await?;
                 let first = match copied.or(self.function.inherit(self.partition).await?) {
                     Some(next) => next,
-                    None => core.hub.resolve(self.partition, from).await?,
+                    None => self.function.start().resolve(&*core.cluster, self.partition).await?,
                 };
                 // Store the start, so that a successor starts here too, and not at the end of that time.
                 core.hub.checkpoint(self.partition, group, self.epoch, first).await?;
@@ -221,41 +232,40 @@ impl Run {
                 first.0
             }
         };
-        self.checkpoint.start_at(self.position).await;
+        self.checkpoint.start_at(progress.position).await;
         if app.keeps_state() {
             let devices = core.devices.as_ref();
             let state =
                 KeyedState::read(devices, &app.name, app.incarnation, &spec.name, self.partition).await;
-            self.state =
+            progress.state =
                 state.map_err(|error| HubError::Unavailable(format!("the function's state ({error})")))?;
         }
+        progress.ahead = self.load_ahead().await?;
         Ok(true)
     }
 
-    async fn process(&mut self, mut resent: mpsc::Receiver<Resent>) -> Ended {
-        let function = self.function.clone();
-        let mut cursor = Cursor::new(self.partition, self.position);
-        let mut size = BatchSize::new(function.app.host.event_batch);
-        loop {
-            let mut stop = self.stop.clone();
-            let filling = cursor.fill(&function, size.get(), &mut stop);
-            let filled = match self.resend_during(filling, &mut resent).await {
-                Ok(filled) => filled,
-                Err(ended) => return ended,
-            };
-            let outcome = match filled {
-                Filled::Stopped => return Ended::Released,
-                Filled::Skipped(next) => {
-                    self.checkpoint.commit(next, Vec::new()).await.map(|_| self.position = next)
-                }
-                Filled::Batch(batch) if function.trigger.many => {
-                    self.many(batch, &mut cursor, &mut size).await
-                }
-                Filled::Batch(batch) => self.each(batch).await,
-            };
-            if let Err(ended) = outcome {
-                return ended;
+    async fn process(&self, mut progress: Progress) -> Ended {
+        let mut cursor = Cursor::new(self.partition, progress.position);
+        let ended = loop {
+            if let Err(ended) = self.process_next(&mut cursor, &mut progress).await {
+                break ended;
             }
+        };
+        if ended == Ended::Released {
+            self.store_ahead(progress.ahead).await;
+        }
+        ended
+    }
+
+    async fn process_next(&self, cursor: &mut Cursor, progress: &mut Progress) -> Result<(), Ended> {
+        let mut stop = self.stop.clone();
+        let filling = cursor.fill(&self.function, progress.size.get(), &mut stop);
+        match self.resend_during(filling, &mut progress.state, &mut progress.resent).await? {
+            Filled::Stopped => Err(Ended::Released),
+            Filled::Skipped(next) => {
+                self.checkpoint.commit(next, Vec::new()).await.map(|_| progress.position = next)
+            }
+            Filled::Batch(batch) => self.process_batch(&batch, progress).await,
         }
     }
 
@@ -281,7 +291,7 @@ impl Run {
         }
     }
 
-    async fn check_may_add_dead_letters(&self) -> Result<(), Ended> {
+    async fn check_is_owner(&self) -> Result<(), Ended> {
         // The next owner processes these records again, and wouldn't know of this run's dead letters.
         if matches!(self.owner().check_claim().await, Err(HubError::Fenced { .. })) {
             return Err(Ended::Fenced);
@@ -293,42 +303,20 @@ impl Run {
         Ok(())
     }
 
-    /// Makes records dead letters, and returns the changes that append their copies to this partition.
-    async fn poison(&self, records: &[StreamRecord], reason: &str) -> Result<Vec<Op>, Ended> {
-        self.check_may_add_dead_letters().await?;
-        let text =
-            format!("{} records from offset {} on are given up: {reason}", records.len(), records[0].offset);
-        let function = &self.function;
-        function.core.say(&function.app.name, &function.spec.name, LogLevel::Error, text);
+    /// Makes records dead letters. While there is no room for them, this waits.
+    async fn add_dead_letters(&self, records: &[StreamRecord], reason: &str) -> Result<(), Ended> {
+        self.check_is_owner().await?;
         if !self.dead_letters.add(records, reason, &self.stop).await {
             return Err(Ended::Released);
         }
-        let mut own = poison_records::emits(
-            &function.origin(),
-            self.partition,
-            records,
-            reason,
-            function.core.now_ms(),
+        let text = format!(
+            "{} records from offset {} on are dead letters: {reason}",
+            records.len(),
+            records[0].offset
         );
-        if let Some(stream) = &function.trigger.named_stream {
-            // Readers of a named stream see every record, so poison records go to the device stream.
-            let at = PartitionId(self.partition.index() % function.core.devices.partitions().max(1));
-            let change = |op| Outside::Change(at, Box::new(poison_records::of_stream(op, stream)));
-            let changes = std::mem::take(&mut own).into_iter().map(change).collect();
-            self.deliver(changes).await?;
-        }
-        Ok(own)
-    }
-
-    /// The result of records that the function can't process.
-    async fn give_up<'a>(
-        &self,
-        records: &'a [StreamRecord],
-        next: u64,
-        reason: &str,
-    ) -> Result<Settled<'a>, Ended> {
-        let own = self.poison(records, reason).await?.into_iter().enumerate().collect();
-        Ok(Settled { records, next, own, poisoned: records.len() as u64, ..Settled::default() })
+        let function = &self.function;
+        function.core.say(&function.app.name, &function.spec.name, LogLevel::Error, text);
+        Ok(())
     }
 
     /// Delivers the outputs that can't be part of the commit, and returns those that the hub has rejected.
@@ -336,16 +324,13 @@ impl Run {
         Ok(self.outputs().deliver(&self.appender, outside).await?)
     }
 
-    /// Delivers the outputs for external services, and returns the number of poison records.
+    /// Delivers the outputs for external services, and returns the number of dead letters.
     ///
-    /// If a service rejects an output, the records are kept as poison, but all other outputs still take effect. The
+    /// If a service rejects an output, the records become dead letters, but all other outputs still take effect. The
     /// cause may be just a row that an interrupted attempt has stored with a different timestamp.
     async fn write(&self, writes: &[Write], records: &[StreamRecord]) -> Result<u64, Ended> {
         let Err(reason) = self.try_write(writes).await? else { return Ok(0) };
-        let own = self.poison(records, &reason).await?;
-        // The commit may have no room for them.
-        let changes = own.into_iter().map(|op| Outside::Change(self.partition, Box::new(op))).collect();
-        self.deliver(changes).await?;
+        self.add_dead_letters(records, &reason).await?;
         Ok(records.len() as u64)
     }
 
@@ -362,127 +347,60 @@ impl Run {
         }
     }
 
-    /// All records in one invocation. When their effects don't fit into one entry, they are in the cursor again.
-    async fn many(
-        &mut self,
-        batch: RecordBatch,
-        cursor: &mut Cursor,
-        size: &mut BatchSize,
-    ) -> Result<(), Ended> {
-        let RecordBatch { records, next } = batch;
-        if records.is_empty() {
-            return Ok(());
-        }
-        let function = self.function.clone();
-        let job = self.job(&records, &self.state);
-        let outcome = attempt(&function, job, &mut self.stop.clone()).await;
-        let mut result = match self.check(outcome, &self.state, next)? {
-            Ok(checked) => self.settle(checked, &records).await?,
-            Err(GivenUp::TooLarge { reason, share }) if records.len() > 1 => {
-                size.too_large(records.len(), share);
-                let text = format!("{reason}: the batch runs again with {} records", size.get());
-                function.core.say(&function.app.name, &function.spec.name, LogLevel::Warning, text);
-                cursor.give_back(records);
-                return Ok(());
+    /// Runs the function for these records, and checks that its outputs fit into an entry.
+    async fn invoke(
+        &self,
+        records: &[StreamRecord],
+        state: &KeyedState,
+        tries: &mut Tries,
+    ) -> Result<Result<Checked, Failure>, Ended> {
+        let StreamFunction { core, stats, .. } = self.function.as_ref();
+        let job = self.job(records, state);
+        let Done { placed, writes, state: changes, started } =
+            match attempt(&self.function, &job, tries, &mut self.stop.clone()).await {
+                Attempted::Done(done) => done,
+                Attempted::Failed(cause, reason) => return Ok(Err(Failure { cause, reason, share: 0.0 })),
+                Attempted::Stopped => return Err(Ended::Released),
+            };
+        let unfit = |reason: String, share| {
+            if records.len() == 1 {
+                stats.failed(core.now_ms(), &reason);
             }
-            Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => {
-                self.give_up(&records, next, &reason).await?
-            }
+            Failure { cause: Cause::Outputs, reason, share }
         };
-        size.fitted(records.len(), result.share);
-        let state = std::mem::take(&mut result.state);
-        self.position = self.store(self.position, vec![result]).await?;
-        self.state.apply(&state);
-        Ok(())
+        let Placed { mut own, outside } = placed;
+        match state.operations(&changes) {
+            Ok(ops) => own.extend(ops),
+            Err(reason) => return Ok(Err(unfit(reason, 0.0))),
+        }
+        let commit = self.owner().make(records[0].offset, records[records.len() - 1].offset + 1, own);
+        let share = placement::share(&commit);
+        if let Err(error) = placement::check(&commit) {
+            return Ok(Err(unfit(error.to_string(), share)));
+        }
+        stats.recent.succeeded(started, tries.has_failed);
+        let own = commit.changes.ops.into_iter().filter_map(|item| item.op).collect();
+        Ok(Ok(Checked { own, share, outside, writes, state: changes }))
     }
 
-    /// Delivers the outputs that precede the commit.
-    async fn settle<'a>(&self, checked: Checked, records: &'a [StreamRecord]) -> Result<Settled<'a>, Ended> {
-        let Checked { commit, share, outside, writes, state } = checked;
+    /// Delivers the outputs that precede the commit. `next` is the checkpoint after the records.
+    async fn settle<'a>(
+        &self,
+        checked: Checked,
+        records: &'a [StreamRecord],
+        next: u64,
+    ) -> Result<Settled<'a>, Ended> {
+        let Checked { own, outside, writes, .. } = checked;
         let is_for_browsers = |output: &Outside| matches!(output, Outside::Message { .. });
         let has_lasting_outputs = !writes.is_empty() || !outside.iter().all(is_for_browsers);
         if has_lasting_outputs && self.function.trigger.many {
             // The IDs of the outputs come from the batch's first offset, so a repetition must start there too.
             self.checkpoint.flush().await?;
         }
-        let may_wait = !has_lasting_outputs && commit.changes.ops.is_empty();
+        let may_wait = !has_lasting_outputs && own.is_empty();
         let poisoned = self.write(&writes, records).await?;
-        let first_index = outside.len();
+        let own = (outside.len()..).zip(own).collect();
         let rejected = self.deliver(outside).await?;
-        let own = (first_index..).zip(commit.changes.ops.into_iter().filter_map(|item| item.op)).collect();
-        Ok(Settled { records, next: commit.next, share, own, rejected, state, poisoned, may_wait })
-    }
-
-    /// Checks that the outputs of an attempt fit into an entry.
-    fn check(
-        &self,
-        outcome: Attempted,
-        state: &KeyedState,
-        next: u64,
-    ) -> Result<Result<Checked, GivenUp>, Ended> {
-        let (placed, writes, changes) = match outcome {
-            Attempted::Done { placed, writes, state } => (placed, writes, state),
-            Attempted::Poison(reason) => return Ok(Err(GivenUp::Poison(reason))),
-            Attempted::Stopped => return Err(Ended::Released),
-        };
-        let Placed { mut own, outside } = placed;
-        match state.operations(&changes) {
-            Ok(ops) => own.extend(ops),
-            Err(reason) => return Ok(Err(GivenUp::Poison(reason))),
-        }
-        let commit = self.owner().make(self.position, next, own);
-        let share = placement::share(&commit);
-        if let Err(error) = placement::check(&commit) {
-            return Ok(Err(GivenUp::TooLarge { reason: error.to_string(), share }));
-        }
-        Ok(Ok(Checked { commit, share, outside, writes, state: changes }))
-    }
-
-    /// An invocation for each record. Finished records are committed even if the run has to stop, so that they aren't repeated.
-    async fn each(&mut self, batch: RecordBatch) -> Result<(), Ended> {
-        let is_sequential = self.function.is_sequential();
-        let mut chains: HashMap<&[u8], Vec<usize>> = HashMap::new();
-        for (index, record) in batch.records.iter().enumerate() {
-            let key: &[u8] = if is_sequential { &[] } else { &record.view.device };
-            chains.entry(key).or_default().push(index);
-        }
-        let (results, finished) = mpsc::channel(batch.records.len().max(1));
-        let mut running = Vec::with_capacity(chains.len());
-        for indexes in chains.into_values() {
-            running.push(self.chain(&batch, indexes, results.clone()));
-        }
-        drop(results);
-        let (states, position) = join(join_all(running), self.store_in_order(finished)).await;
-        self.position = position?;
-        // A function with state has only one chain.
-        for state in states {
-            self.state = state?;
-        }
-        Ok(())
-    }
-
-    /// Processes some records of a batch one after another. Each invocation sees the state that the previous invocation left.
-    async fn chain<'a>(
-        &self,
-        batch: &'a RecordBatch,
-        indexes: Vec<usize>,
-        results: mpsc::Sender<(usize, Settled<'a>)>,
-    ) -> Result<KeyedState, Ended> {
-        let mut state = self.state.clone();
-        for index in indexes {
-            let records = &batch.records[index..=index];
-            let next = batch.records.get(index + 1).map_or(batch.next, |record| record.offset);
-            let outcome = attempt(&self.function, self.job(records, &state), &mut self.stop.clone()).await;
-            let result = match self.check(outcome, &state, next)? {
-                Ok(checked) => self.settle(checked, records).await?,
-                Err(GivenUp::Poison(reason) | GivenUp::TooLarge { reason, .. }) => {
-                    self.give_up(records, next, &reason).await?
-                }
-            };
-            state.apply(&result.state);
-            // The receiver is gone after a failed commit.
-            results.send((index, result)).await.map_err(|_| Ended::Fenced)?;
-        }
-        Ok(state)
+        Ok(Settled { records, next, own, rejected, poisoned, may_wait })
     }
 }

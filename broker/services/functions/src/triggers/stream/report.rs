@@ -3,10 +3,13 @@
 //! A trigger has parts that fail independently: its stream, its consumer group, and each partition.
 
 use std::fmt::Display;
+use std::ops::Range;
 
 use fleetline_hub::stream::HubError;
-use fleetline_types::PartitionId;
+use fleetline_runtime::losses;
+use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_types::cause::Cause;
+use fleetline_types::{Offset, PartitionId};
 use fleetline_worker::LogLevel;
 
 use super::StreamFunction;
@@ -37,11 +40,19 @@ impl StreamFunction {
         self.core.outages.resumed(&self.app.name, &self.spec.name, part);
     }
 
-    /// Reports records that the function will never get.
-    pub(super) fn report_gap(&self, partition: PartitionId, records: u64) {
-        metrics::counter!("fleetline_function_gaps_total").increment(records);
-        let reason = self.core.outages.lag.lost(&*self.core.hub, &self.origin(), partition, records);
-        self.report_error(&reason);
+    /// Stores the loss of records that the function will never get. Its checkpoint must not pass them before that.
+    pub(super) async fn report_gap(
+        &self,
+        partition: PartitionId,
+        missed: Range<Offset>,
+    ) -> Result<(), HubError> {
+        let records = missed.end.0 - missed.start.0;
+        let reader = ReaderId::new(ReaderKind::Function, &self.origin());
+        losses::record(&*self.core.cluster, &reader, partition, missed).await?;
+        self.report_error(&format!(
+            "{records} records were deleted or lost before the function processed them"
+        ));
+        Ok(())
     }
 
     fn report_error(&self, reason: &str) {

@@ -1,7 +1,7 @@
 //! The dead letter of one command or twin patch. It can be resent without running the function again.
 //!
-//! The letter has the position of its invocation's first record, and an index above 0, which is that of a poison record. Its sender is
-//! the target device, so the order and the quota are those of that device. Its route names the binding type. Its record holds the
+//! The letter has the position of its invocation's first record, and an index above 0, which is that of a failed record. Its sender is
+//! the target device, so it has the order of that device. Its route names the binding type. Its record holds the
 //! encoded change, and operators see the selected JSON instead.
 
 use fleetline_batch::RecordRef;
@@ -57,7 +57,7 @@ pub(super) fn encode(source: Message, index: usize, op: &Op) -> Option<Output> {
     })
 }
 
-/// Whether a dead letter holds an output, and not a poison record.
+/// Whether a dead letter holds an output, and not a failed record.
 pub(super) fn is_output(letter: &Output) -> bool {
     !letter.route.is_empty()
 }

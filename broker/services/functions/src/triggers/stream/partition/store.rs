@@ -1,10 +1,10 @@
 //! Commits the results of invocations, in the order of their records.
 //!
-//! A commit takes only the commands that fit into their queues, so it may have to wait for a device. The commands for a device that
-//! isn't receiving become dead letters before the checkpoint moves. The hub can still reject a change in a commit, such as an
+//! A commit takes only the commands that fit into their queues, so it may have to wait for a device. The commands for an absent device
+//! (`full_queues`) become dead letters before the checkpoint moves. The hub can still reject a change in a commit, such as an
 //! invalid twin patch, or a command whose room another sender has taken. That is known, and handled, only after the commit.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use fleetline_bindings::placement;
@@ -20,36 +20,27 @@ use crate::bindings::records::StreamRecord;
 const COMMIT_DELAY: Duration = Duration::from_millis(50);
 
 impl Run {
-    /// Commits results as they finish, and returns the new position. Each result comes with its position in the batch.
+    /// Commits the results that follow `position` as they finish, and returns the new position.
     pub(super) async fn store_in_order(
         &self,
-        mut finished: mpsc::Receiver<(usize, Settled<'_>)>,
+        mut position: u64,
+        mut finished: mpsc::Receiver<Settled<'_>>,
     ) -> Result<u64, Ended> {
-        let (mut position, mut stored) = (self.position, 0);
-        let mut waiting = BTreeMap::new();
-        while let Some((index, result)) = finished.recv().await {
-            waiting.insert(index, result);
-            if index != stored {
-                continue;
-            }
+        while let Some(first) = finished.recv().await {
+            let mut results = vec![first];
             let collecting = async {
-                while let Some((index, result)) = finished.recv().await {
-                    waiting.insert(index, result);
+                while let Some(result) = finished.recv().await {
+                    results.push(result);
                 }
             };
             let _ = tokio::time::timeout(COMMIT_DELAY, collecting).await;
-            let mut results = Vec::new();
-            while let Some(result) = waiting.remove(&stored) {
-                results.push(result);
-                stored += 1;
-            }
             position = self.store(position, results).await?;
         }
         Ok(position)
     }
 
     /// Commits the results that follow `position`, and returns the new position.
-    pub(super) async fn store(&self, mut position: u64, mut results: Vec<Settled<'_>>) -> Result<u64, Ended> {
+    async fn store(&self, mut position: u64, mut results: Vec<Settled<'_>>) -> Result<u64, Ended> {
         if let Some(last) = results.last()
             && results.iter().all(|result| result.may_wait && result.rejected.is_empty())
         {
@@ -72,7 +63,7 @@ impl Run {
                 next = result.next;
             }
             if !rejected.is_empty() {
-                self.check_may_add_dead_letters().await?;
+                self.check_is_owner().await?;
                 if !self.dead_letters.add_rejected(&rejected, &self.stop).await {
                     return Err(Ended::Released);
                 }

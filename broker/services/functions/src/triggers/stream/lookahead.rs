@@ -1,0 +1,200 @@
+//! Finds witnesses: later records of a partition that show whether the function works while an earlier record waits.
+//!
+//! The first choice is the first unprocessed record of another sender, because it overtakes no record of that sender. The senders'
+//! following records are offered only after `witness_wait` without a new sender.
+//!
+//! Only offsets are kept. A witness is read again when it is tried.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use fleetline_hub::stream::HubError;
+use fleetline_runtime::page::Page;
+use fleetline_types::{Offset, PartitionId};
+use tokio::time::Instant;
+
+use super::StreamFunction;
+use super::batch::wanted_records;
+use super::suspects::Suspects;
+use crate::bindings::records::StreamRecord;
+
+/// The bytes of one read. The next sender is usually near.
+const READ_BYTES: u64 = 64 << 10;
+/// All of a sender's next records are offered up to this number. Beyond it, the distance doubles.
+const NEAR: u64 = 8;
+/// The following records that are offered, of all senders together.
+const FOLLOWING_MAX: usize = 1024;
+
+/// See the module's header.
+pub(super) struct Lookahead<'a> {
+    function: &'a StreamFunction,
+    partition: PartitionId,
+    /// The sender of the waiting record.
+    sender: Bytes,
+    start: u64,
+    /// The records before this offset are sorted into the queues.
+    position: u64,
+    is_at_end: bool,
+    /// The number of each sender's unprocessed records before `position`.
+    counts: HashMap<Bytes, u64>,
+    /// First records of other senders that have never failed.
+    untried: VecDeque<u64>,
+    /// First records of other senders that have failed, or that are likely to fail.
+    doubtful: VecDeque<u64>,
+    following: VecDeque<u64>,
+    newest: Option<u64>,
+    /// Whether records beyond [`NEAR`] are offered.
+    looks_far: bool,
+    following_from: Instant,
+    turn: u64,
+    /// The witnesses that have failed.
+    pub(super) failed: BTreeSet<u64>,
+}
+
+impl<'a> Lookahead<'a> {
+    /// Searches from `start` on. The following records are offered after `wait`.
+    pub(super) fn new(
+        function: &'a StreamFunction,
+        partition: PartitionId,
+        sender: Bytes,
+        start: u64,
+        wait: Duration,
+    ) -> Lookahead<'a> {
+        Lookahead {
+            function,
+            partition,
+            counts: HashMap::from([(sender.clone(), 1)]),
+            sender,
+            start,
+            position: start,
+            is_at_end: false,
+            untried: VecDeque::new(),
+            doubtful: VecDeque::new(),
+            following: VecDeque::new(),
+            newest: None,
+            looks_far: true,
+            following_from: Instant::now() + wait,
+            turn: 0,
+            failed: BTreeSet::new(),
+        }
+    }
+
+    /// Skips no record of a sender, for a search whose invocations are likely to succeed.
+    pub(super) fn near_only(self) -> Lookahead<'a> {
+        Lookahead { looks_far: false, ..self }
+    }
+
+    /// The end of the records that the search has seen.
+    pub(super) fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// The time until following records are offered, unless they are offered already.
+    pub(super) fn time_to_following(&self) -> Option<Duration> {
+        Some(self.following_from.saturating_duration_since(Instant::now())).filter(|time| !time.is_zero())
+    }
+
+    /// Starts again after a witness has succeeded, because its sender now has another first record.
+    pub(super) fn restart(&mut self) {
+        let fresh =
+            Lookahead::new(self.function, self.partition, self.sender.clone(), self.start, Duration::ZERO);
+        let failed = std::mem::take(&mut self.failed);
+        *self = Lookahead { failed, following_from: self.following_from, looks_far: self.looks_far, ..fresh };
+    }
+
+    /// Reads until there is an untried witness. Without `waits`, it also returns at the end of the partition. Cancel-safe.
+    pub(super) async fn search(
+        &mut self,
+        is_processed: impl Fn(u64) -> bool,
+        suspects: &Suspects,
+        waits: bool,
+    ) {
+        let core = &self.function.core;
+        let mut retry = core.retry();
+        while self.untried.is_empty() {
+            let wait = if waits && self.is_at_end { core.options.read_wait } else { Duration::ZERO };
+            let (records, next) = match self.read(self.position, READ_BYTES, wait).await {
+                Ok(found) => found,
+                Err(error) => {
+                    tracing::debug!(partition = %self.partition, %error, "reading ahead for a function failed");
+                    retry.wait().await;
+                    continue;
+                }
+            };
+            self.is_at_end = next <= self.position;
+            self.position = self.position.max(next);
+            for record in records.iter().filter(|record| !is_processed(record.offset)) {
+                self.sort(record, suspects);
+            }
+            if self.is_at_end && !waits {
+                return;
+            }
+        }
+    }
+
+    fn sort(&mut self, record: &StreamRecord, suspects: &Suspects) {
+        let (sender, offset) = (self.function.sender_of(record), record.offset);
+        let is_doubtful = suspects.contains(&sender) || self.failed.contains(&offset);
+        let count = self.counts.entry(sender).or_default();
+        match *count {
+            0 if is_doubtful => self.doubtful.push_back(offset),
+            0 => self.untried.push_back(offset),
+            before if before <= NEAR || (self.looks_far && before.is_power_of_two()) => {
+                if self.following.len() < FOLLOWING_MAX {
+                    self.following.push_back(offset);
+                }
+            }
+            _ => self.newest = self.looks_far.then_some(offset),
+        }
+        *count += 1;
+    }
+
+    /// The first record of a sender that hasn't been tried.
+    pub(super) fn next_untried(&mut self) -> Option<u64> {
+        let offset = self.untried.pop_front()?;
+        self.doubtful.push_back(offset);
+        self.following_from = Instant::now() + self.function.core.options.witness_wait;
+        Some(offset)
+    }
+
+    /// The best witness. Without an untried sender, the other witnesses take turns.
+    pub(super) fn next_witness(&mut self) -> Option<u64> {
+        if let Some(offset) = self.next_untried() {
+            return Some(offset);
+        }
+        if self.time_to_following().is_some() {
+            return rotate(&mut self.doubtful);
+        }
+        self.turn += 1;
+        let preferred = match self.turn % 16 {
+            0 => self.newest,
+            turn if turn.is_multiple_of(2) => rotate(&mut self.doubtful),
+            _ => None,
+        };
+        preferred.or_else(|| rotate(&mut self.following)).or_else(|| rotate(&mut self.doubtful))
+    }
+
+    /// Reads a witness. `None` if it is gone, or can't be read now.
+    pub(super) async fn record(&self, offset: u64) -> Option<StreamRecord> {
+        let (records, _) = self.read(offset, 1, Duration::ZERO).await.ok()?;
+        records.into_iter().find(|record| record.offset == offset)
+    }
+
+    async fn read(
+        &self,
+        from: u64,
+        bytes: u64,
+        wait: Duration,
+    ) -> Result<(Vec<StreamRecord>, u64), HubError> {
+        let page = Page::read(&*self.function.core.hub, self.partition, Offset(from), bytes, wait).await?;
+        let next = page.next.0;
+        Ok((wanted_records(self.function, page, from)?, next))
+    }
+}
+
+fn rotate(queue: &mut VecDeque<u64>) -> Option<u64> {
+    let offset = queue.pop_front()?;
+    queue.push_back(offset);
+    Some(offset)
+}

@@ -1,0 +1,218 @@
+//! Takes one batch through its invocations.
+//!
+//! The invocations run one at a time, while the results of earlier invocations are committed. At an [`Obstacle`], those results are
+//! committed first. Then the run deals with the obstacle, and continues.
+//!
+//! A function that takes many records gets the whole batch. If that invocation fails, the records run again in groups that start with
+//! one record and double after each success. So only a single record ever waits or becomes a dead letter.
+
+use fleetline_worker::LogLevel;
+use futures::future::join;
+use tokio::sync::mpsc;
+
+use super::{Checked, Ended, Failure, Progress, Run, Settled};
+use crate::bindings::records::StreamRecord;
+use crate::triggers::stream::batch::RecordBatch;
+use crate::triggers::stream::retries::{Cause, Tries};
+
+/// Why the next records have no result yet.
+enum Obstacle {
+    Failed {
+        count: usize,
+        failure: Failure,
+        tries: Tries,
+    },
+    /// Their commands may not fit into their queues.
+    Commands {
+        count: usize,
+        checked: Checked,
+    },
+}
+
+/// The result of the next records, after their obstacle.
+enum Resolved {
+    Done { count: usize, checked: Checked },
+    DeadLetter,
+}
+
+/// The progress within one batch.
+struct Remaining<'a> {
+    records: &'a [StreamRecord],
+    /// The checkpoint after the batch.
+    end: u64,
+    resolved: Option<Resolved>,
+    /// The limit for the records of the next invocation.
+    group: usize,
+    /// The records before this offset have had the retries of the function's policy, as part of a larger group.
+    retried_until: u64,
+}
+
+impl Run {
+    /// Finished records are committed even if the run has to stop, so that they aren't repeated.
+    pub(super) async fn process_batch(
+        &self,
+        batch: &RecordBatch,
+        progress: &mut Progress,
+    ) -> Result<(), Ended> {
+        let mut remaining = Remaining {
+            records: &batch.records,
+            end: batch.next,
+            resolved: None,
+            group: usize::MAX,
+            retried_until: 0,
+        };
+        while !remaining.records.is_empty() {
+            let (results, finished) = mpsc::channel(remaining.records.len());
+            let storing = self.store_in_order(progress.position, finished);
+            let (obstacle, position) =
+                join(self.invoke_in_order(&mut remaining, progress, results), storing).await;
+            progress.position = position?;
+            if let Some(obstacle) = obstacle? {
+                remaining.resolved = self.resolve(obstacle, &mut remaining, progress).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Each invocation sees the state that the previous invocation left.
+    async fn invoke_in_order<'a>(
+        &self,
+        remaining: &mut Remaining<'a>,
+        progress: &mut Progress,
+        results: mpsc::Sender<Settled<'a>>,
+    ) -> Result<Option<Obstacle>, Ended> {
+        while !remaining.records.is_empty() {
+            let resolved = match remaining.resolved.take() {
+                Some(resolved) => resolved,
+                None => match self.next_result(remaining, progress).await? {
+                    Ok(resolved) => resolved,
+                    Err(obstacle) => return Ok(Some(obstacle)),
+                },
+            };
+            let count = if let Resolved::Done { count, .. } = &resolved { *count } else { 1 };
+            let (records, rest) = remaining.records.split_at(count);
+            let next = rest.first().map_or(remaining.end, |record| record.offset);
+            let result = match resolved {
+                Resolved::Done { checked, .. } => {
+                    progress.size.fitted(count, checked.share);
+                    remaining.group = remaining.group.saturating_mul(2);
+                    progress.suspects.remove(&self.function.sender_of(&records[0]));
+                    progress.state.apply(&checked.state);
+                    self.settle(checked, records, next).await?
+                }
+                Resolved::DeadLetter => Settled { records, next, poisoned: 1, ..Settled::default() },
+            };
+            remaining.records = rest;
+            // The receiver is gone after a failed commit.
+            results.send(result).await.map_err(|_| Ended::Fenced)?;
+            if self.function.trigger.many {
+                // A repetition must start with the same record, so the next group waits for this commit.
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    async fn next_result(
+        &self,
+        remaining: &Remaining<'_>,
+        progress: &mut Progress,
+    ) -> Result<Result<Resolved, Obstacle>, Ended> {
+        let (function, first) = (&*self.function, &remaining.records[0]);
+        let (count, checked) = if let Some(checked) = progress.ahead.take(first, &progress.state) {
+            (1, checked)
+        } else {
+            let crashes = progress.suspects.crashes_of(&function.sender_of(first));
+            let count = if function.trigger.many && crashes.is_none() {
+                self.group_size(remaining, progress)
+            } else {
+                1
+            };
+            let mut tries =
+                Tries::new(function, crashes.is_none() && first.offset >= remaining.retried_until);
+            tries.crashes = crashes.unwrap_or_default();
+            let records = &remaining.records[..count];
+            match self.invoke(records, &progress.state, &mut tries).await? {
+                Ok(checked) => {
+                    for record in records {
+                        progress.ahead.forget_overtaken(&function.sender_of(record), record.offset);
+                    }
+                    (count, checked)
+                }
+                Err(failure) => return Ok(Err(Obstacle::Failed { count, failure, tries })),
+            }
+        };
+        Ok(if self.take_room(&checked, &mut progress.queues).await? {
+            Ok(Resolved::Done { count, checked })
+        } else {
+            Err(Obstacle::Commands { count, checked })
+        })
+    }
+
+    /// A group ends before a record that has a result already, or that is likely to fail.
+    fn group_size(&self, remaining: &Remaining<'_>, progress: &Progress) -> usize {
+        let belongs = |record: &&StreamRecord| {
+            !progress.ahead.contains(record.offset)
+                && !progress.suspects.contains(&self.function.sender_of(record))
+        };
+        remaining
+            .records
+            .iter()
+            .take(remaining.group.min(progress.size.get()))
+            .take_while(belongs)
+            .count()
+            .max(1)
+    }
+
+    /// `None` if the records must run again in smaller groups.
+    async fn resolve(
+        &self,
+        obstacle: Obstacle,
+        remaining: &mut Remaining<'_>,
+        progress: &mut Progress,
+    ) -> Result<Option<Resolved>, Ended> {
+        let (function, first) = (&*self.function, &remaining.records[0]);
+        let sender = function.sender_of(first);
+        let (count, checked) = match obstacle {
+            Obstacle::Commands { count, checked } => (count, checked),
+            Obstacle::Failed { count: 1, failure, mut tries } => {
+                match self.wait_out(first, &mut tries, failure, progress).await? {
+                    Ok(checked) => {
+                        progress.ahead.forget_overtaken(&sender, first.offset);
+                        (1, checked)
+                    }
+                    Err(failure) => {
+                        let adding = self.add_dead_letters(std::slice::from_ref(first), &failure.reason);
+                        self.resend_during(adding, &mut progress.state, &mut progress.resent).await??;
+                        progress.suspects.add(&sender, tries.crashes);
+                        return Ok(Some(Resolved::DeadLetter));
+                    }
+                }
+            }
+            Obstacle::Failed { count, failure, .. }
+                if failure.cause == Cause::Outputs && failure.share > 0.0 =>
+            {
+                progress.size.too_large(count, failure.share);
+                let text =
+                    format!("{}: the batch runs again with {} records", failure.reason, progress.size.get());
+                function.core.say(&function.app.name, &function.spec.name, LogLevel::Warning, text);
+                return Ok(None);
+            }
+            Obstacle::Failed { count, .. } => {
+                remaining.retried_until =
+                    remaining.retried_until.max(remaining.records[count - 1].offset + 1);
+                remaining.group = 1;
+                return Ok(None);
+            }
+        };
+        let state = progress.state.clone();
+        if let Err(ended) = self.wait_for_queues(&remaining.records[..count], &checked, progress).await {
+            if count == 1 {
+                progress.ahead.insert(first, &sender, &state, checked);
+            }
+            return Err(ended);
+        }
+        // A resent record may have changed the state meanwhile.
+        Ok((state == progress.state).then_some(Resolved::Done { count, checked }))
+    }
+}
