@@ -345,7 +345,6 @@ pub const DEFINITIONS: &[Definition] = &[
     gauge("fleetline_workflow_live_runs_max", Unit::Count, "Limit on the live runs of a partition, half of which one workflow can use; requests get 429 and triggers wait"),
     gauge("fleetline_workflow_memory_bytes", Unit::Bytes, "Estimated memory of the workflow runs that are executing"),
     gauge("fleetline_workflow_memory_bytes_max", Unit::Bytes, "Limit on the memory of workflow runs; further runs wait on disk"),
-    counter("fleetline_workflow_records_missed_total", Unit::Count, "Records that retention or disk damage removed before a trigger read them, by workflow"),
     counter("fleetline_workflow_repeats_skipped_total", Unit::Count, "Repeated events and requests that started no second run, by workflow"),
     counter("fleetline_workflow_runs_total", Unit::Count, "Workflow runs that have ended, by workflow and status"),
     histogram("fleetline_workflow_timer_lateness_seconds", Unit::Seconds, "Time from the due time of a stored run until the engine finds it"),

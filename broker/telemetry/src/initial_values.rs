@@ -102,7 +102,6 @@ const LABELED: &[(&str, &[Values])] = &[
     ("fleetline_topics_auth_requests_total", &[("result", "allow deny error")]),
     ("fleetline_topics_refused_total", &[("what", "publish subscribe")]),
     ("fleetline_upload_refused_total", &[("reason", "device total writers")]),
-    ("fleetline_workflow_records_missed_total", &[]),
     ("fleetline_workflow_repeats_skipped_total", &[]),
     ("fleetline_workflow_runs_total", &[]),
     ("fleetline_workflow_trigger_errors_total", &[]),

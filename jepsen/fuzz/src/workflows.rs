@@ -80,7 +80,7 @@ fn compile(text: &str) -> Checked {
 
 fn start(workflow: &Workflow) -> Run {
     let firing =
-        Firing { trigger: "T".into(), outputs: json!({ "body": [{ "a": 1 }] }).into(), tracking_id: None };
+        Firing { trigger: "T".into(), outputs: json!({ "body": [{ "a": 1 }] }).into(), ..Firing::default() };
     Run::start(workflow.plan.clone(), "run", "1", firing, START_MS)
 }
 

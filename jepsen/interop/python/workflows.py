@@ -178,7 +178,7 @@ def repairs() -> None:
         ended(too_early, "Failed")
         assert f"successor    {too_early}" in cli("show", failed) and f"predecessor  {failed}" in cli("show", too_early)
         equal(listed(workflow, "--open"), [too_early], "the open failures")
-        deploy(app, {"w": chain(None, **earlier, New=compose(1), Note=compose("@outputs('Id')"))})
+        deploy(app, {"w": chain(None, **earlier, New=pause, Note=compose("@outputs('Id')"))})
         cli_fails(["New would run", "refused: 1"], *bulk)
         deploy(app, {"w": chain(None, **earlier, Note=compose("@outputs('Id')"))})
         [repaired] = json.loads(cli(*bulk))["runs"]

@@ -236,11 +236,13 @@ impl Viewer<'_> {
     fn trigger(&self) -> StepView {
         let State { plan, origin, .. } = self.state;
         let name = origin.firing.trigger.as_str();
+        let error = self.state.trigger_error();
         StepView {
             name: name.to_owned(),
             type_name: plan.definition()["triggers"][name]["type"].to_text().into_owned(),
-            status: Status::Succeeded,
-            code: Some("OK".into()),
+            status: if error.is_some() { Status::Failed } else { Status::Succeeded },
+            code: Some(error.map_or("OK", |error| error.code.as_str()).into()),
+            error: error.map(|error| self.error(error)),
             start_time: format_ms(origin.time_ms),
             end_time: Some(format_ms(origin.time_ms)),
             outputs: self.content(&origin.firing.outputs, plan.hides_trigger),

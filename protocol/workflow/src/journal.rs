@@ -10,6 +10,11 @@ use crate::step::{Failure, Status, StepId};
 
 const VERSION: u8 = 1;
 
+/// The error code of a run whose trigger has failed. The run has the whole event.
+pub(crate) const TRIGGER_FAILED: &str = "TriggerFailed";
+/// The same for a run that has one element of `splitOn`.
+pub(crate) const TRIGGER_FAILED_FOR_ELEMENT: &str = "TriggerFailedForElement";
+
 /// A stored plan or journal can't be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the stored run can't be read: {0}")]
@@ -25,9 +30,24 @@ pub struct Firing {
     pub outputs: Value,
     /// The tracking ID, if it is not the run's ID.
     pub tracking_id: Option<String>,
+    /// Whether the run executes its actions. A run that doesn't stores that as its end.
+    #[serde(skip)]
+    pub result: TriggerResult,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+/// The result of evaluating a trigger for one run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum TriggerResult {
+    /// The run executes its actions.
+    #[default]
+    Fired,
+    /// The trigger can't be evaluated. The run fails at once, and keeps the event for a resubmission.
+    Failed(Failure),
+    /// The trigger no longer wants a resubmitted event. The run succeeds at once, which closes the earlier failure.
+    Filtered,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Event {
     /// The first event of every journal.
@@ -76,7 +96,7 @@ pub(crate) enum Event {
     Finished(Ending),
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Origin {
     pub run: String,
@@ -86,7 +106,7 @@ pub(crate) struct Origin {
 }
 
 /// The work of a step between its beginning and its end.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Work {
     /// Runs one branch of a `Scope`, `If` or `Switch`.
@@ -111,7 +131,7 @@ pub(crate) enum Work {
     },
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Ending {
     pub status: Status,

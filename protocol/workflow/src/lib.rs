@@ -31,7 +31,7 @@ pub use catalog::catalog;
 pub use check::{Bindings, Checked, Workflow, check};
 pub use history::{Attempt, History, Repetition, StepView, history};
 pub use host::{Host, Secrets};
-pub use journal::{Damaged, Firing};
+pub use journal::{Damaged, Firing, TriggerResult};
 pub use plan::Plan;
 pub use run::{Input, Run, Turn};
 pub use step::{Failure, Status, StepId};

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::Secrets;
 use crate::journal::Damaged;
+use crate::step::StepId;
 
 const VERSION: u8 = 1;
 
@@ -129,6 +130,11 @@ impl Plan {
     /// Whether callers poll for the response.
     pub fn has_async_response(&self) -> bool {
         self.actions.iter().any(|action| matches!(action.kind, Kind::Response { is_async: true }))
+    }
+
+    /// The name of a step's action.
+    pub fn action_name(&self, step: StepId) -> Option<&str> {
+        self.actions.get(step.action()).map(|action| action.name.as_str())
     }
 
     pub(crate) fn find_action(&self, name: &str) -> Option<usize> {

@@ -24,7 +24,7 @@ pub(crate) use turn::{ACTION_FAILED, ACTION_TIMED_OUT};
 
 use crate::call::{Call, CallId, Outcome};
 use crate::host::Host;
-use crate::journal::{self, Damaged, Event, Firing, Origin, Work};
+use crate::journal::{self, Damaged, Ending, Event, Firing, Origin, TriggerResult, Work};
 use crate::plan::Plan;
 use crate::step::{Failure, Status, StepId};
 
@@ -85,17 +85,26 @@ pub struct Run {
 
 impl Run {
     /// Creates a run. Its first turn records the trigger.
-    pub fn start(plan: Arc<Plan>, id: &str, version: &str, firing: Firing, now_ms: i64) -> Run {
+    pub fn start(plan: Arc<Plan>, id: &str, version: &str, mut firing: Firing, now_ms: i64) -> Run {
+        let ending = match std::mem::take(&mut firing.result) {
+            TriggerResult::Fired => None,
+            TriggerResult::Failed(error) => Some(Ending::failure(error)),
+            TriggerResult::Filtered => Some(Ending::new(Status::Succeeded)),
+        };
         let origin = Origin { run: id.to_owned(), version: version.to_owned(), time_ms: now_ms, firing };
         let mut unstored = Vec::new();
         let event = Event::Triggered(origin.clone());
         event.append_to(&mut unstored);
-        Run {
+        let mut run = Run {
             state: State::new(plan, origin),
             unstored,
             stored_bytes: 0,
             structure_bytes: memory::structure_bytes(&event),
+        };
+        if let Some(ending) = ending {
+            run.record(Event::Finished(ending)).expect("invariant: a new run can end");
         }
+        run
     }
 
     /// Restores a run from the events of all its turns.
@@ -201,6 +210,11 @@ impl Run {
         let causes = failed.filter(|(.., error)| error.code != turn::ACTION_FAILED);
         let (id, _, error) = causes.max_by_key(|(_, step, _)| (step.end_ms, step.order))?;
         Some((&self.state.action(*id).name, &error.code))
+    }
+
+    /// Whether the run has failed because its trigger couldn't be evaluated.
+    pub fn has_failed_trigger(&self) -> bool {
+        self.state.trigger_error().is_some()
     }
 
     /// The trigger firing that started the run.

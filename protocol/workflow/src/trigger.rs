@@ -6,11 +6,13 @@ use crate::connectors::alarm_filter::AlarmFilter;
 use crate::connectors::{HubTrigger, ReceiveShape};
 use crate::hide_errors;
 use crate::host::Host;
-use crate::journal::Firing;
+use crate::journal::{Firing, TRIGGER_FAILED, TRIGGER_FAILED_FOR_ELEMENT, TriggerResult};
 use crate::limits::{NAME_BYTES_MAX, SPLIT_BYTES_MAX, SPLIT_MAX, VALUE_BYTES_MAX, measure};
 use crate::plan::Plan;
 use crate::recurrence::Recurrence;
+use crate::run::Run;
 use crate::schema::Schema;
+use crate::step::Failure;
 
 /// Room for the headers and query parameters beside a body of the largest size.
 const ENVELOPE_BYTES: usize = 64 << 10;
@@ -130,7 +132,8 @@ impl Trigger {
     /// With `collectFor`, a run's body is `{count, alarms}`. A single event that passes the filter and the conditions becomes
     /// such a list. A list passes unchanged.
     ///
-    /// A condition that can't be evaluated is false. Its error is returned unless another element starts a run.
+    /// An element whose condition can't be evaluated gets a failed run, after the other runs. If no element starts a run, that
+    /// error is returned instead.
     pub fn fire(&self, plan: &Plan, outputs: Value, host: &mut dyn Host) -> Result<Vec<Firing>, String> {
         let mut event = TriggerEvent { name: &self.name, plan, outputs, host };
         let budget = &mut Budget::default();
@@ -161,7 +164,7 @@ impl Trigger {
                 elements.items().len()
             ));
         }
-        let (mut firings, mut bytes, mut last_error) = (Vec::new(), 0, None);
+        let (mut firings, mut failed, mut bytes, mut last_error) = (Vec::new(), Vec::new(), 0, None);
         for element in elements.items() {
             event.outputs.insert("body", element);
             match self.wants(&mut event, budget) {
@@ -170,13 +173,65 @@ impl Trigger {
                     bytes += event.outputs.to_json().len();
                 }
                 Ok(false) => {}
-                Err(error) => last_error = Some(error),
+                Err(error) => {
+                    failed.push(self.failed_with(TRIGGER_FAILED_FOR_ELEMENT, event.outputs.clone(), &error));
+                    bytes += event.outputs.to_json().len();
+                    last_error = Some(error);
+                }
             }
             if bytes > SPLIT_BYTES_MAX {
                 return Err(format!("the runs of splitOn exceed the limit of {SPLIT_BYTES_MAX} bytes"));
             }
         }
-        last_error.filter(|_| firings.is_empty()).map_or(Ok(firings), Err)
+        if let Some(error) = last_error.filter(|_| firings.is_empty()) {
+            return Err(error);
+        }
+        firings.append(&mut failed);
+        Ok(firings)
+    }
+
+    /// The failed run that keeps an event for which [`Trigger::fire`] has returned an error. It lacks outputs that are too large.
+    pub fn failed(&self, outputs: Value, error: &str) -> Firing {
+        self.failed_with(TRIGGER_FAILED, outputs, error)
+    }
+
+    fn failed_with(&self, code: &str, outputs: Value, error: &str) -> Firing {
+        let fits = measure("the trigger's outputs", &outputs, SPLIT_BYTES_MAX).is_ok();
+        Firing {
+            trigger: self.name.clone(),
+            outputs: if fits { outputs } else { Value::Null },
+            tracking_id: None,
+            result: TriggerResult::Failed(Failure::new(code, error)),
+        }
+    }
+
+    /// The successors of a run whose trigger has failed. The trigger is evaluated again, and there is at least one successor.
+    pub fn fire_again(&self, plan: &Plan, failed: &Run, host: &mut dyn Host) -> Result<Vec<Firing>, String> {
+        let outputs = failed.firing().outputs.clone();
+        if outputs.is_null() {
+            return Err("the trigger's outputs exceed the limits of a run, so they weren't stored".to_owned());
+        }
+        let is_element = failed.error().is_some_and(|error| error.code == TRIGGER_FAILED_FOR_ELEMENT);
+        let (code, fired) = if is_element {
+            (
+                TRIGGER_FAILED_FOR_ELEMENT,
+                Trigger { split_on: None, ..self.clone() }.fire(plan, outputs.clone(), host),
+            )
+        } else {
+            (TRIGGER_FAILED, self.fire(plan, outputs.clone(), host))
+        };
+        Ok(match fired {
+            Ok(firings) if firings.is_empty() => {
+                vec![Firing {
+                    trigger: self.name.clone(),
+                    outputs,
+                    tracking_id: None,
+                    result: TriggerResult::Filtered,
+                }]
+            }
+            Ok(firings) => firings,
+            Err(error) => vec![self.failed_with(code, outputs, &error)],
+        })
     }
 
     fn wants(&self, event: &mut TriggerEvent<'_>, budget: &mut Budget) -> Result<bool, String> {
@@ -199,7 +254,12 @@ impl Trigger {
             .into_iter()
             .map(|id| id.to_text().into_owned())
             .find(|id| (1..=NAME_BYTES_MAX).contains(&id.len()) && !id.contains(char::is_control));
-        Ok(Firing { trigger: self.name.clone(), outputs: event.outputs.clone(), tracking_id })
+        Ok(Firing {
+            trigger: self.name.clone(),
+            outputs: event.outputs.clone(),
+            tracking_id,
+            result: TriggerResult::Fired,
+        })
     }
 }
 

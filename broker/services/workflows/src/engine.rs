@@ -41,11 +41,11 @@ mod run;
 mod start;
 mod stored;
 mod stream_progress;
+mod takeover;
 #[cfg(test)]
 mod tests;
 mod time_slice;
 mod timers;
-mod trigger_errors;
 mod triggers;
 mod turn;
 
@@ -54,6 +54,7 @@ use std::sync::Arc;
 use fleetline_hub::cluster::Cluster;
 use fleetline_runtime::health::Finding;
 use fleetline_runtime::leader::while_leading;
+use fleetline_runtime::readers::Readers;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use tokio::sync::watch;
 
@@ -69,8 +70,8 @@ use self::resources::Resources;
 #[cfg(test)]
 pub(crate) use self::response_memory::RunResponses;
 pub(crate) use self::response_memory::{NoMemory, ResponseMemory, parsed_bytes};
-pub(crate) use self::resubmit::predecessor;
 pub(crate) use self::stored::loaded_bytes;
+pub(crate) use self::takeover::predecessor;
 use crate::apps::Apps;
 
 /// The engine of one node.
@@ -108,7 +109,6 @@ impl Engine {
             biased;
             () = self.publish_topic_filters() => {}
             () = triggers::named_streams::run(&self.resources) => {}
-            () = triggers::watch_lag(&self.resources) => {}
             () = last_run::watch(&self.resources, || self.leaders.claimed()) => {}
             () = while_leading(&*self.resources.cluster, partitions, lead) => {}
         }
@@ -132,6 +132,11 @@ impl Engine {
             self.topic_filters.send_replace(filters.into());
             partition::changed(&mut catalog).await;
         }
+    }
+
+    /// The workflows for which retention waits.
+    pub(crate) fn readers(&self) -> Arc<dyn Readers> {
+        self.resources.clone()
     }
 
     /// The health issues of the workflows and partitions on this node.

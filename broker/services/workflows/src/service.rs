@@ -8,6 +8,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, issue};
+use fleetline_runtime::readers::Readers;
 use fleetline_runtime::resources::Resources;
 
 use crate::apps::{Apps, Origin};
@@ -72,6 +73,10 @@ impl Service for Workflows {
 
     fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {
         vec![self.api.clone()]
+    }
+
+    fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
+        vec![self.engine.readers()]
     }
 
     fn health_issues(&self) -> Vec<Finding> {

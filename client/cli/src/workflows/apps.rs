@@ -9,7 +9,7 @@ use fleetline_workflow::project::Problem;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::target::{Target, point_in_time};
+use super::target::{Target, point_in_time, position};
 use super::{Output, warn_if_incomplete};
 use crate::rest::{Call, Rest};
 use crate::table::{cell, items, table, table_of};
@@ -84,17 +84,19 @@ pub(super) enum AppCommand {
         /// The app.
         app: String,
     },
-    /// Lets a workflow's triggers start runs again.
-    #[command(after_help = "Example:\n  fleetline workflows enable plant/overheat --from 1h")]
+    /// Lets a workflow's triggers start runs again, beginning with the records that arrived while it was disabled.
+    #[command(
+        after_help = "Examples:\n  fleetline workflows enable plant/overheat\n  fleetline workflows enable plant/overheat --from now"
+    )]
     Enable {
         /// The workflow.
         #[arg(value_name = "APP/WORKFLOW", value_parser = Target::parse_workflow)]
         workflow: Target,
-        /// Where its stream triggers begin: an age such as 2h, a time, or earliest. The default is now.
-        #[arg(long, value_name = "TIME", value_parser = point_in_time)]
+        /// Skip or repeat records, and continue here: now, an age such as 2h, a time, or earliest.
+        #[arg(long, value_name = "TIME", value_parser = position)]
         from: Option<String>,
     },
-    /// Stops a workflow's triggers. Runs that have started continue.
+    /// Stops a workflow's triggers. Their records wait, and runs that have started continue.
     #[command(after_help = "Example:\n  fleetline workflows disable plant/overheat")]
     Disable {
         /// The workflow.
@@ -237,16 +239,6 @@ async fn status(rest: &mut Rest, target: Option<&Target>) -> Result<Output, CliE
         ("REPEATS", "repeats"),
         ("OPEN FAILURES", "open"),
     ];
-    for row in items(&status["value"]).filter(|_| target.is_some()) {
-        for error in items(&row["recentErrors"]) {
-            let [time, source, count, message] =
-                ["time", "source", "count", "message"].map(|key| cell(&error[key]));
-            progress!(
-                "{} started no run ({count}x, last at {time}) {source}: {message}",
-                cell(&row["workflow"])
-            );
-        }
-    }
     Ok((table_of(&status["value"], columns), status))
 }
 

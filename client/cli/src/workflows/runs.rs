@@ -65,7 +65,7 @@ pub(super) enum RunCommand {
     Cancel(Selection),
     /// Starts a new run with the trigger data of an earlier run, or does that for all runs that match the filters.
     ///
-    /// With APP/WORKFLOW, runs that were already resubmitted are skipped. A run that you name is always resubmitted.
+    /// With APP/WORKFLOW, runs that were already resubmitted are skipped, unless that attempt was cancelled. A run that you name is always resubmitted.
     #[command(
         after_help = "Examples:\n  fleetline workflows resubmit $RUN\n  fleetline workflows resubmit $RUN --from Notify --current-version\n  fleetline workflows resubmit plant/overheat --failed --since 2h"
     )]
@@ -95,7 +95,7 @@ pub(super) struct Filter {
     /// The same as --status Failed.
     #[arg(long, conflicts_with = "status")]
     failed: bool,
-    /// Only failed runs that haven't been resubmitted.
+    /// Only failed runs that haven't been resubmitted, or whose new run was cancelled.
     #[arg(long, conflicts_with = "status")]
     open: bool,
     /// Only runs that started at or after this time: an age such as 2h, or a timestamp. If only failed runs are selected,
@@ -171,7 +171,9 @@ async fn resubmit(rest: &mut Rest, selection: &Selection, from: &FromStep) -> Re
     if selection.is_single() {
         return Ok(ids(items(&rest.call(call(&runs[0])).await?.json()?["runs"]).cloned().collect()));
     }
-    let mut skipped = runs.extract_if(.., |run| !run["properties"]["successor"].is_null()).count();
+    let is_taken_over =
+        |properties: &Value| !properties["successor"].is_null() && properties["reopened"] != true;
+    let mut skipped = runs.extract_if(.., |run| is_taken_over(&run["properties"])).count();
     report_skipped(skipped);
     selection.confirm(runs.len(), "resubmitted")?;
     let (mut started, mut refusals, skipped_at_first) = (Vec::new(), 0, skipped);
@@ -414,8 +416,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn resubmitting_many_runs_skips_those_with_a_successor() {
-        let runs = json!([{"name": "new"}, {"name": "raced"}, {"name": "old", "properties": {"successor": {"name": "x"}}}]);
+    async fn resubmitting_many_runs_skips_those_whose_successor_has_taken_over() {
+        let runs = json!([{"name": "reopened", "properties": {"successor": {"name": "y"}, "reopened": true}}, {"name": "raced"}, {"name": "old", "properties": {"successor": {"name": "x"}}}]);
         let mut fake = FakeHub::start(vec![
             fake_response(200, &json!({ "value": runs }).to_string()),
             fake_response(200, r#"{"runs": []}"#),

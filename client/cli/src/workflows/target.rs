@@ -69,6 +69,11 @@ impl fmt::Display for Target {
     }
 }
 
+/// Like [`point_in_time`]. The hub's own clock says what `now` is.
+pub(super) fn position(text: &str) -> Result<String, String> {
+    if text == "now" { Ok(text.to_owned()) } else { point_in_time(text) }
+}
+
 /// Converts `2h` (ago), `earliest` or a timestamp to the form that the hub reads.
 pub(super) fn point_in_time(text: &str) -> Result<String, String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -10,7 +10,7 @@ use fleetline_expression::Value;
 
 use super::variables::Variables;
 use crate::call::{CallId, status_name};
-use crate::journal::{Damaged, Ending, Event, Origin, Work};
+use crate::journal::{Damaged, Ending, Event, Origin, TRIGGER_FAILED, TRIGGER_FAILED_FOR_ELEMENT, Work};
 use crate::plan::Plan;
 use crate::plan::action::{Action, Kind};
 use crate::step::{Failure, Status, StepId};
@@ -138,6 +138,15 @@ impl State {
         self.origin.firing.tracking_id.as_deref().unwrap_or(&self.origin.run)
     }
 
+    /// The error of a run whose trigger couldn't be evaluated. A `Terminate` can give the same code, but is a step.
+    pub fn trigger_error(&self) -> Option<&Failure> {
+        let codes = [TRIGGER_FAILED, TRIGGER_FAILED_FOR_ELEMENT];
+        self.ending
+            .error
+            .as_ref()
+            .filter(|error| self.steps.is_empty() && codes.contains(&error.code.as_str()))
+    }
+
     pub fn step_tracking_id(&self, id: StepId) -> String {
         format!("{}-{id}", self.origin.run)
     }
@@ -235,10 +244,7 @@ impl State {
             return None;
         }
         while let Some(&id) = self.candidates.first() {
-            let found = self
-                .active
-                .get(&id)
-                .map_or_else(|| self.first_move(id), |active| self.later_move(id, active));
+            let found = self.move_of(id);
             if found.is_some() {
                 return found;
             }
@@ -247,7 +253,16 @@ impl State {
         self.active.is_empty().then_some(Move::Finish)
     }
 
-    pub(super) fn first_move(&self, id: StepId) -> Option<Move> {
+    /// The steps that may have got a move since the last call, for a caller that chooses the order of the moves itself.
+    pub(super) fn take_candidates(&mut self) -> BTreeSet<StepId> {
+        std::mem::take(&mut self.candidates)
+    }
+
+    pub(super) fn move_of(&self, id: StepId) -> Option<Move> {
+        self.active.get(&id).map_or_else(|| self.first_move(id), |active| self.later_move(id, active))
+    }
+
+    fn first_move(&self, id: StepId) -> Option<Move> {
         if self.status(id).is_some() {
             return None;
         }
@@ -290,7 +305,7 @@ impl State {
         })
     }
 
-    pub(super) fn exists(&self, id: StepId) -> bool {
+    fn exists(&self, id: StepId) -> bool {
         let owner = self.frames.get(&id.frame()).map(|frame| frame.owner.action());
         (id.frame() == 0 || owner.is_some())
             && self.plan.actions.get(id.action()).is_some_and(|action| action.enclosing_loop == owner)

@@ -26,7 +26,7 @@ pub(super) fn take(run: &mut Run, inputs: Vec<Input>, host: &mut dyn Host) -> Tu
     }
     let plan = run.plan().clone();
     let had_responded = run.stored_bytes > 0 && run.response().is_some();
-    let mut taker = Taker { run, plan: &plan, host, effects: Turn::default() };
+    let mut taker = Taker::new(run, &plan, host);
     if let Err(error) = taker.advance(inputs) {
         // Only a damaged journal leads here. Finishing fails only if the run has already ended.
         taker.finish(Ending::failure(Failure::new("InternalError", error.to_string()))).ok();
@@ -34,14 +34,19 @@ pub(super) fn take(run: &mut Run, inputs: Vec<Input>, host: &mut dyn Host) -> Tu
     Turn { response: taker.run.response().filter(|_| !had_responded).cloned(), ..taker.effects }
 }
 
-struct Taker<'a> {
+pub(super) struct Taker<'a> {
     run: &'a mut Run,
     plan: &'a Plan,
     host: &'a mut dyn Host,
     effects: Turn,
 }
 
-impl Taker<'_> {
+impl<'a> Taker<'a> {
+    /// `plan` is the run's plan.
+    pub(super) fn new(run: &'a mut Run, plan: &'a Plan, host: &'a mut dyn Host) -> Taker<'a> {
+        Taker { run, plan, host, effects: Turn::default() }
+    }
+
     fn advance(&mut self, inputs: Vec<Input>) -> Result<(), Damaged> {
         let (bytes_before, time_before) = (self.run.unstored.len(), self.run.state.now_ms);
         let now_ms = self.host.now_ms();
@@ -137,7 +142,7 @@ impl Taker<'_> {
     }
 
     /// How a container ends, or `None` if an `Until` needs another iteration.
-    fn close(&mut self, id: StepId) -> Option<Ending> {
+    pub(super) fn close(&mut self, id: StepId) -> Option<Ending> {
         let action = &self.plan.actions[id.action()];
         let state = &self.run.state;
         let step = &state.steps[&id];
@@ -177,7 +182,7 @@ impl Taker<'_> {
         Ending::failure(Failure::new(ACTION_FAILED, format!("{} failed with {}", action.name, cause.code)))
     }
 
-    fn end(&mut self, step: StepId, mut ending: Ending) -> Result<(), Damaged> {
+    pub(super) fn end(&mut self, step: StepId, mut ending: Ending) -> Result<(), Damaged> {
         if let Err(error) = check_size("the outputs", &ending.outputs) {
             ending = Ending { inputs: ending.inputs, ..Ending::failure(error) };
         }

@@ -50,7 +50,7 @@ pub fn compile_showing(definition: &Json) -> Workflow {
 
 pub fn start(workflow: &Workflow, body: Json) -> Run {
     let firing =
-        Firing { trigger: "Start".into(), outputs: json!({ "body": body }).into(), tracking_id: None };
+        Firing { trigger: "Start".into(), outputs: json!({ "body": body }).into(), ..Firing::default() };
     Run::start(workflow.plan.clone(), "mock-1", "1", firing, START_MS)
 }
 

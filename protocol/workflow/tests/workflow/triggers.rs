@@ -1,7 +1,7 @@
 //! Which runs a trigger starts, and which requests it accepts.
 
 use fleetline_workflow::mock::{self, VirtualHost};
-use fleetline_workflow::{Concurrency, TriggerKind, Workflow};
+use fleetline_workflow::{Concurrency, Run, Status, TriggerKind, TriggerResult, Workflow};
 use serde_json::{Value as Json, json};
 
 use crate::integration::kit::*;
@@ -23,7 +23,10 @@ fn split_on_starts_a_run_for_each_element_that_meets_the_conditions() {
     };
     let started: Vec<_> =
         fire(json!([1, 2, null, 3])).unwrap().into_iter().map(|run| (run.outputs, run.tracking_id)).collect();
-    assert_eq!(json!(started), json!([[{ "body": 2 }, "n2"], [{ "body": 3 }, "n3"]]));
+    assert_eq!(
+        json!(started),
+        json!([[{ "body": 2 }, "n2"], [{ "body": 3 }, "n3"], [{ "body": null }, null]])
+    );
     for (body, count) in [(json!(null), 0), (json!([]), 0), (json!(vec![2; 1000]), 1000)] {
         assert_eq!(fire(body).unwrap().len(), count);
     }
@@ -31,6 +34,38 @@ fn split_on_starts_a_run_for_each_element_that_meets_the_conditions() {
         [(json!(5), "an array"), (json!([null]), "condition"), (json!(vec![2; 1001]), "limit is 1000")]
     {
         assert!(fire(body).unwrap_err().contains(error), "{error}");
+    }
+}
+
+#[test]
+fn a_failed_trigger_is_a_run_whose_resubmission_evaluates_the_trigger_again() {
+    let version = |condition: &str| {
+        triggered_by(
+            json!({ "type": "Request", "splitOn": "@triggerBody()", "conditions": [{ "expression": condition }] }),
+        )
+    };
+    let (old, new) = (version("@greater(triggerBody(), 90)"), version("@greater(float(triggerBody()), 90)"));
+    let host = &mut VirtualHost::new(&old, 0);
+    let mut element = |value: &str| {
+        old.triggers[0].fire(&old.plan, json!({ "body": [value, 99] }).into(), host).unwrap().remove(1)
+    };
+    let (hot, cold) = (element("95.5"), element("20"));
+    let whole =
+        old.triggers[0].failed(json!({ "body": ["91", "92", "1"] }).into(), "no element has started a run");
+    for (firing, bodies, result) in [
+        (hot, json!(["95.5"]), TriggerResult::Fired),
+        (cold, json!(["20"]), TriggerResult::Filtered),
+        (whole, json!(["91", "92"]), TriggerResult::Fired),
+    ] {
+        let ended = finish(&old, Run::start(old.plan.clone(), "failed", "1", firing, START_MS), json!({}));
+        assert_eq!((ended.history.status, ended.history.trigger.status), (Status::Failed, Status::Failed));
+        let failed = Run::fold(old.plan.clone(), &ended.journal).unwrap();
+        assert!(failed.has_failed_trigger());
+        let uncorrected = old.triggers[0].fire_again(&old.plan, &failed, host).unwrap();
+        assert!(matches!(&uncorrected[..], [only] if matches!(only.result, TriggerResult::Failed(_))));
+        let again = new.triggers[0].fire_again(&new.plan, &failed, host).unwrap();
+        assert_eq!(again.iter().map(|firing| firing.outputs["body"].to_serde()).collect::<Json>(), bodies);
+        assert_eq!(again[0].result, result);
     }
 }
 

@@ -11,6 +11,7 @@ use fleetline_expression::{Object, Value};
 use fleetline_functions::Functions;
 use fleetline_hub::cluster::RawSetting;
 use fleetline_hub::http::rest::RestError;
+use fleetline_types::Feature;
 use fleetline_workflow::connectors::Connection;
 use fleetline_workflow::project::{self, ACCESS_CONTROL, File, Inputs, Problem, Project};
 use fleetline_workflow::{Bindings, Checked, check};
@@ -199,7 +200,7 @@ impl<'a> Edit<'a> {
         Ok(())
     }
 
-    /// Enables or disables a workflow. Enabling an enabled workflow changes nothing, unless `from_ms` is given.
+    /// Enables or disables a workflow. Its triggers on records continue at their positions, unless `from_ms` is given.
     pub(crate) fn set_enabled(
         &mut self,
         name: &str,
@@ -209,11 +210,13 @@ impl<'a> Edit<'a> {
         let now_ms = self.apps.cluster.devices().now_ms();
         let name = self.workflow_name(name)?;
         // The files of this change may have disabled the workflow, which hasn't taken effect.
-        let was_enabled =
-            Manifest::read(&self.stored)?.workflows.get(&name).is_some_and(|state| state.enabled);
+        let stored = Manifest::read(&self.stored)?.workflows.remove(&name).unwrap_or_default();
         let state = self.manifest.workflows.entry(name).or_default();
-        if enabled && (!(state.enabled || was_enabled) || from_ms.is_some()) {
+        if enabled && (!(state.enabled || stored.has_positions()) || from_ms.is_some()) {
             state.restart(now_ms, from_ms);
+        } else if enabled && stored.keeps_positions {
+            // A recurrence has missed no tick while it was disabled.
+            state.moved_ms = Some(now_ms);
         }
         state.enabled = enabled;
         Ok(())
@@ -303,6 +306,7 @@ impl<'a> Edit<'a> {
         if self.is_new() && self.apps.stored().len() >= APPS_MAX {
             return Err(RestError::invalid(format!("a hub can have at most {APPS_MAX} workflow apps")));
         }
+        self.keep_positions()?;
         let warnings = self.follow_sources().await?;
         let devices = self.apps.cluster.devices();
         for key in [&mut self.manifest.keys.primary, &mut self.manifest.keys.secondary] {
@@ -346,6 +350,17 @@ impl<'a> Edit<'a> {
         Ok((app, warnings))
     }
 
+    /// Lets the disabled workflows keep the positions that they have. A node of the previous release would delete their checkpoints.
+    fn keep_positions(&mut self) -> Result<(), RestError> {
+        let stored = Manifest::read(&self.stored)?.workflows;
+        let is_supported = self.apps.cluster.devices().supports(Feature::WorkflowPositions);
+        for (name, state) in &mut self.manifest.workflows {
+            let had_positions = stored.get(name).is_some_and(WorkflowState::has_positions);
+            state.keeps_positions = is_supported && !state.enabled && had_positions;
+        }
+        Ok(())
+    }
+
     /// Gives a start to each source that a workflow gains, whether through its triggers or through their connections.
     async fn follow_sources(&mut self) -> Result<Vec<Problem>, RestError> {
         let before = match self.apps.app(&self.name).filter(|app| app.revision == self.stored.version) {
@@ -366,7 +381,7 @@ impl<'a> Edit<'a> {
             let Some((old, new)) = before.workflows.get(name).zip(after.workflows.get(name)) else {
                 continue;
             };
-            if !state.enabled || state.since_ms != old.state.since_ms {
+            if !state.has_positions() || state.since_ms != old.state.since_ms {
                 // All its sources start over, with this change or when it is enabled.
                 continue;
             }

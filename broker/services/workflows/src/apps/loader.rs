@@ -65,6 +65,15 @@ impl Apps {
         self.cluster.setting(&setting_name(&app.name)).version == app.revision
     }
 
+    /// Whether the catalog has every app with every change that this node knows of.
+    pub(crate) fn are_all_current(&self) -> bool {
+        let (stored, catalog) = (self.stored(), self.catalog());
+        let is_loaded = |setting: &RawSetting| {
+            catalog.apps.get(app_name(setting)).is_some_and(|app| app.revision == setting.version)
+        };
+        stored.len() == catalog.apps.len() && stored.iter().all(is_loaded)
+    }
+
     /// An app with every change that this node knows of.
     ///
     /// # Errors

@@ -57,14 +57,17 @@ pub(crate) struct Version {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct WorkflowState {
     pub(crate) enabled: bool,
-    /// When the triggers last started over: at creation, at enabling, or at a request to read from a given time.
+    /// The workflow is disabled, and its records wait. That is false if it was never enabled, or was disabled below feature level 6.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) keeps_positions: bool,
+    /// When the triggers last started over: at creation, at enabling without positions, or at a request to read from a given time.
     pub(crate) since_ms: u64,
     /// The time of the first record of the sources that `sources` lacks, if that isn't `since_ms`.
     pub(super) from_ms: Option<u64>,
     /// The sources that were added after `since_ms`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) sources: BTreeMap<Source, SourceStart>,
-    /// When a schedule last changed.
+    /// When a schedule last changed, or the workflow was enabled again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) moved_ms: Option<u64>,
     /// A hash of the types and schedules of the triggers.
@@ -74,6 +77,11 @@ pub(crate) struct WorkflowState {
 }
 
 impl WorkflowState {
+    /// Whether the workflow has a position in each of its sources.
+    pub(crate) fn has_positions(&self) -> bool {
+        self.enabled || self.keeps_positions
+    }
+
     /// The time from which the schedules count. Earlier ticks are not missed.
     pub(crate) fn schedules_since_ms(&self) -> u64 {
         self.since_ms.max(self.moved_ms.unwrap_or(0))

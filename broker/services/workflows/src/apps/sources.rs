@@ -1,6 +1,6 @@
 //! The sources of records that a workflow's triggers read, and where it begins in each.
 //!
-//! Invariant: while a workflow is enabled and has a trigger on a source, no change of its triggers or connections makes that
+//! Invariant: while a workflow has positions and a trigger on a source, no change of its triggers or connections makes that
 //! source's start later.
 //!
 //! Not here: the checkpoints, which take over once a partition's reader has started (`engine::triggers`).

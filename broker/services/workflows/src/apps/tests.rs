@@ -58,7 +58,7 @@ fn stored_forms_are_pinned() {
 #[test]
 fn the_start_of_an_added_source_is_a_stored_form() {
     let text = concat!(
-        r#"{"enabled":true,"sinceMs":5,"fromMs":4,"sources":{"stream/orders":{"sinceMs":9,"fromMs":2},"#,
+        r#"{"enabled":false,"keepsPositions":true,"sinceMs":5,"fromMs":4,"sources":{"stream/orders":{"sinceMs":9,"fromMs":2},"#,
         r#""topics":{"sinceMs":7,"fromMs":null}},"triggers":6,"incarnation":8}"#,
     );
     let state: WorkflowState = serde_json::from_str(text).unwrap();

@@ -111,7 +111,8 @@ fn status(code: u16) -> Value {
     Value::object([("statusCode", Value::from(code))])
 }
 
-/// The run that has called this run.
-pub(super) fn parent(child: &RunHead) -> Option<RunId> {
-    RunId::parse(child.key.strip_prefix(KEY_PREFIX)?.split_once('-')?.0)
+/// The run that has called this run, and the ID of that call.
+pub(super) fn parent(child: &RunHead) -> Option<(RunId, u64)> {
+    let (run, call) = child.key.strip_prefix(KEY_PREFIX)?.split_once('-')?;
+    Some((RunId::parse(run)?, call.parse().ok()?))
 }

@@ -3,7 +3,7 @@
 //! Changes go to the engine on the partition's leader, and are answered after they are committed. A request is repeated
 //! only if it can't have taken effect, or if a repetition is harmless. Reads are linearizable, and need no engine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,6 +15,8 @@ use fleetline_hub::devices::runs::Runs;
 use fleetline_hub::stream::HubError;
 use fleetline_runs::{RunFilter, RunHead, RunId};
 use fleetline_runtime::leader::leading_term;
+use fleetline_runtime::losses;
+use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_runtime::retry::Retry;
 use fleetline_types::{PartitionId, partition_of_key};
 use fleetline_workflow::{Plan, StepId};
@@ -23,10 +25,10 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::messages::{
-    Answer, CollectRequest, EngineError, Operation, REQUEST, Request, StartRequest, TriggerReport,
+    Answer, CollectRequest, EngineError, FailedTrigger, Operation, REQUEST, Request, StartRequest,
+    TriggerReport,
 };
 use super::stored::{self, Detail};
-use super::trigger_errors::TriggerError;
 use crate::apps::{App, Workflow, reads_stream};
 
 /// How long a request waits for a partition to have a leader.
@@ -62,7 +64,7 @@ pub(crate) struct Resubmission<'a> {
     pub(crate) from_action: Option<&'a str>,
     /// Continues from that action with the current version instead.
     pub(crate) uses_current: bool,
-    /// Starts nothing if the run has a successor.
+    /// Starts nothing if a successor has taken over the run's work.
     pub(crate) once: bool,
 }
 
@@ -100,6 +102,8 @@ pub(crate) struct RunPage {
     pub(crate) runs: Vec<RunHead>,
     /// The `before` of the next page.
     pub(crate) next: Option<RunId>,
+    /// The runs whose successors were cancelled, and so haven't taken over.
+    pub(crate) reopened: BTreeSet<RunId>,
     /// The partitions that didn't answer.
     pub(crate) unavailable: Vec<u32>,
 }
@@ -120,16 +124,9 @@ impl Status {
             sum.started += report.started;
             sum.lag += report.lag;
             sum.lag_age_ms = sum.lag_age_ms.max(report.oldest_ms.map(|oldest| now_ms.saturating_sub(oldest)));
-            sum.missed += report.missed;
             sum.trigger_errors += report.errors;
             sum.repeats += report.repeats;
-            let newest = |errors: &[TriggerError]| errors.first().map(|error| error.time_ms);
-            if sum.last_error.is_none() || newest(&report.recent_errors) >= newest(&sum.recent_errors) {
-                sum.last_error = report.last_error.or(sum.last_error.take());
-            }
-            for error in report.recent_errors {
-                error.add_to(&mut sum.recent_errors);
-            }
+            sum.last_error = report.last_error.or(sum.last_error.take());
         }
     }
 }
@@ -144,7 +141,7 @@ pub(crate) struct WorkflowStatus {
     /// The runs in the history, including those that have failed.
     pub(crate) ended: u64,
     pub(crate) failed: u64,
-    /// The failed runs that have no successor.
+    /// The failed runs whose work no successor has taken over.
     pub(crate) open: u64,
     pub(crate) bytes: u64,
     /// The records that its trigger hasn't read yet.
@@ -152,14 +149,12 @@ pub(crate) struct WorkflowStatus {
     /// How long the oldest of those records has waited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lag_age_ms: Option<u64>,
-    /// The records that retention deleted before they were read, since the leaders took over.
+    /// The records that were deleted before they were read, until that loss is acknowledged.
     pub(crate) missed: u64,
     /// How often a trigger couldn't be evaluated, since the leaders took over.
     pub(crate) trigger_errors: u64,
-    /// The last such error. It can quote a record's content.
+    /// The last such error in one of the partitions, or why a trigger can't start. It can quote a record's content.
     pub(crate) last_error: Option<String>,
-    /// The newest different errors, the newest first.
-    pub(crate) recent_errors: Vec<TriggerError>,
     /// The repeated requests and events that started no run, since the leaders took over.
     pub(crate) repeats: u64,
 }
@@ -187,6 +182,17 @@ impl Handle {
     /// Fires a trigger, and returns when its runs are stored and the wait for the response is over.
     pub(crate) async fn start(&self, start: Start<'_>) -> Result<Started, EngineError> {
         self.start_encoded(self.encode(start).await?).await
+    }
+
+    /// Stores a failed run for an event whose [`Handle::start`] was invalid.
+    pub(super) async fn start_failed(&self, start: Start<'_>, error: String) -> Result<(), EngineError> {
+        let mut encoded = self.encode(start).await?;
+        let request = &mut encoded.request;
+        request.failed = Some(FailedTrigger { trigger: std::mem::take(&mut request.trigger), error });
+        if request.input.len() > INPUT_BYTES_MAX {
+            request.input.clear();
+        }
+        self.start_encoded(encoded).await.map(drop)
     }
 
     /// The second half of [`Handle::start`].
@@ -366,7 +372,7 @@ impl Handle {
         page
     }
 
-    /// The counters of all workflows, without those of [`Handle::add_named_streams`].
+    /// The counters of all workflows, without those of [`Handle::complete_status`].
     pub(crate) async fn status(&self) -> Status {
         let ask = |partition: PartitionId| async move {
             let runs = self.runs(partition);
@@ -391,11 +397,28 @@ impl Handle {
         status
     }
 
-    /// Adds the counters of these apps' triggers that read named streams.
-    pub(crate) async fn add_named_streams(&self, status: &mut Status, apps: &[Arc<App>]) {
+    /// Adds the counters of these apps that need further reads.
+    pub(crate) async fn complete_status(&self, status: &mut Status, apps: &[Arc<App>]) {
+        self.add_named_streams(status, apps).await;
+        // The partition of the losses is already listed if it is unavailable.
+        let lost = losses::unacknowledged(&*self.cluster.devices()).await.unwrap_or_default();
+        for workflow in apps.iter().flat_map(|app| app.workflows.values()) {
+            let sum = status.workflows.entry(workflow.id.clone()).or_default();
+            sum.missed = lost
+                .get(&ReaderId::new(ReaderKind::Workflow, &workflow.id).to_string())
+                .copied()
+                .unwrap_or(0);
+            if sum.open < sum.failed {
+                sum.open = sum.failed.min(sum.open + self.count_reopened(&workflow.id).await);
+            }
+        }
+    }
+
+    /// Adds the counters of the triggers that read named streams.
+    async fn add_named_streams(&self, status: &mut Status, apps: &[Arc<App>]) {
         let mut names = Vec::new();
         for app in apps {
-            for workflow in app.workflows.values().filter(|workflow| workflow.state.enabled) {
+            for workflow in app.workflows.values().filter(|workflow| workflow.state.has_positions()) {
                 names.extend(workflow.compiled.triggers.iter().filter_map(|trigger| app.stream_of(trigger)));
             }
         }

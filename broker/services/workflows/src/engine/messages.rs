@@ -7,7 +7,6 @@ use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::{Method, ServiceId};
 use prost::{Message, Oneof};
 
-use super::trigger_errors::TriggerError;
 use crate::trigger_state::RecordMark;
 
 pub(super) const REQUEST: Method<Request, Answer> =
@@ -167,12 +166,24 @@ pub(super) struct StartRequest {
     /// Continues from `from_action` with the workflow's current version.
     #[prost(bool, tag = "11")]
     pub(super) uses_current: bool,
-    /// Starts nothing if the resubmitted run has a successor.
+    /// Starts nothing if a successor has taken over the resubmitted run's work.
     #[prost(bool, tag = "12")]
     pub(super) once: bool,
     /// Always set for a resubmission, because a leader of release 0.5.0 links the two runs only then.
     #[prost(bool, tag = "13")]
     pub(super) links: bool,
+    /// Starts a failed run instead of firing a trigger. `trigger` is then empty, so a leader of release 0.5.0 refuses the request.
+    #[prost(message, optional, tag = "14")]
+    pub(super) failed: Option<FailedTrigger>,
+}
+
+/// A trigger that can't be evaluated for a record of a named stream.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct FailedTrigger {
+    #[prost(string, tag = "1")]
+    pub(super) trigger: String,
+    #[prost(string, tag = "2")]
+    pub(super) error: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -190,15 +201,13 @@ pub(super) struct Answer {
     pub(super) triggers: Vec<TriggerReport>,
 }
 
-/// The state of a workflow's triggers in one partition, since its leader took over.
+/// The state of a workflow's triggers in one partition, since its leader took over. The tags 3 and 10 are retired.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct TriggerReport {
     #[prost(string, tag = "1")]
     pub(super) workflow: String,
     #[prost(uint64, tag = "2")]
     pub(super) lag: u64,
-    #[prost(uint64, tag = "3")]
-    pub(super) missed: u64,
     #[prost(uint64, tag = "4")]
     pub(super) errors: u64,
     #[prost(string, optional, tag = "5")]
@@ -214,15 +223,4 @@ pub(super) struct TriggerReport {
     /// The requests and events whose key had a run already.
     #[prost(uint64, tag = "9")]
     pub(super) repeats: u64,
-    /// The newest first.
-    #[prost(message, repeated, tag = "10")]
-    pub(super) recent_errors: Vec<TriggerError>,
-}
-
-impl TriggerReport {
-    pub(super) fn add_error(&mut self, error: TriggerError) {
-        self.errors += 1;
-        self.last_error = Some(error.summary());
-        error.add_to(&mut self.recent_errors);
-    }
 }

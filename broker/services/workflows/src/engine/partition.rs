@@ -35,7 +35,6 @@ use super::commits::{Background, Cancelling, Committer, Queued, Submission};
 use super::messages::{EngineError, TriggerReport};
 use super::resources::Resources;
 use super::stored::{CLOCK_ROW, Detail, Triggers};
-use super::trigger_errors::TriggerError;
 use super::turn::TurnContext;
 use crate::trigger_state::Collection;
 
@@ -369,12 +368,6 @@ impl Partition {
     /// Whether a run can be kept in memory now, without overtaking its workflow's backlog.
     pub(super) fn has_memory(&self, state: &State, workflow: &str) -> bool {
         !state.backlogs.contains_key(workflow) && self.resources.memory.has_room(workflow)
-    }
-
-    /// Records that a trigger has started no run because of an error.
-    pub(super) fn report_trigger_error(&self, workflow: &str, error: TriggerError) {
-        self.resources.failures.trigger_failed(workflow);
-        self.state.lock().workflow(workflow).report.add_error(error);
     }
 }
 

@@ -21,7 +21,7 @@ use super::resources::Deployed;
 use super::response_memory::{LARGE_VALUE_BYTES, parsed_bytes};
 use super::resubmit;
 use super::run::{ask, cancel, deliver};
-use super::start::{NewRuns, Origin, start};
+use super::start::{NewRuns, Origin, build, start};
 use super::stored::{self, CLOCK_ROW, Detail};
 use super::stream_progress::{Progress, with_lag};
 use super::triggers::alarm_batches;
@@ -174,18 +174,6 @@ fn origin(request: &StartRequest) -> Origin {
     Origin { key: request.key.clone(), device: String::new(), detail }
 }
 
-/// Builds new runs on a compute thread.
-pub(super) async fn build(
-    partition: &Arc<Partition>,
-    workflow: Arc<str>,
-    fill: impl FnOnce(&Partition, &mut NewRuns) -> Result<(), String> + Send + 'static,
-) -> Result<NewRuns, EngineError> {
-    let mut new = NewRuns::new(workflow.clone(), None);
-    let shared = partition.clone();
-    let job = move || isolated(|| fill(&shared, &mut new)).map(|()| new);
-    partition.resources.compute.run(&workflow, job).await.map_err(EngineError::Invalid)
-}
-
 async fn instance(partition: &Arc<Partition>, request: StartRequest) -> Result<NewRuns, EngineError> {
     build(partition, request.workflow.as_str().into(), move |partition, new| {
         let origin = origin(&request);
@@ -217,9 +205,16 @@ async fn fired(partition: &Arc<Partition>, request: StartRequest) -> Result<NewR
     let deployed = enabled(partition, &request).await?;
     build(partition, request.workflow.as_str().into(), move |partition, new| {
         let compiled = &deployed.workflow.compiled;
-        let missing = || format!("workflow {} has no trigger {}", request.workflow, request.trigger);
-        let trigger = compiled.trigger(&request.trigger).ok_or_else(missing)?;
-        let outputs = Value::from_json(&request.input).map_err(|error| error.to_string())?;
+        let name = request.failed.as_ref().map_or(&request.trigger, |failed| &failed.trigger);
+        let missing = || format!("workflow {} has no trigger {name}", request.workflow);
+        let trigger = compiled.trigger(name).ok_or_else(missing)?;
+        let outputs = Value::from_json(&request.input);
+        if let Some(failed) = &request.failed {
+            let firing = trigger.failed(outputs.unwrap_or_default(), &failed.error);
+            new.add_firings(partition, &deployed, &origin(&request), vec![firing]);
+            return Ok(());
+        }
+        let outputs = outputs.map_err(|error| error.to_string())?;
         let mut host = TurnHost::new(&partition.resources, Some(&deployed), partition.now_ms());
         let firings = trigger.fire(&compiled.plan, outputs, &mut host)?;
         new.concurrency = trigger.concurrency;

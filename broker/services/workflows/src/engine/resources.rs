@@ -100,12 +100,12 @@ impl Resources {
         Ok(app.and_then(|app| Deployed::find(app, workflow)))
     }
 
-    /// All enabled workflows that this node knows.
-    pub(super) fn enabled(&self) -> Vec<Deployed> {
+    /// The enabled workflows that this node knows, and the disabled workflows whose records wait.
+    pub(super) fn with_positions(&self) -> Vec<Deployed> {
         let catalog = self.apps.catalog();
         let all =
             catalog.apps.values().flat_map(|app| app.workflows.values().map(move |workflow| (app, workflow)));
-        all.filter(|(_, workflow)| workflow.state.enabled)
+        all.filter(|(_, workflow)| workflow.state.has_positions())
             .map(|(app, workflow)| Deployed { app: app.clone(), workflow: workflow.clone() })
             .collect()
     }

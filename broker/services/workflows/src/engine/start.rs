@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_runs::{CursorMove, Plan, RunHead, RunId, RunStatus};
-use fleetline_workflow::{Concurrency, Firing};
+use fleetline_workflow::{Concurrency, Firing, TriggerResult};
 use prost::Message;
 use tokio::sync::oneshot;
 
 use super::alarm_notes;
 use super::commits::Submission;
+use super::compute::isolated;
 use super::interpreter::Interpreter;
 use super::messages::EngineError;
 use super::partition::{Partition, State, TriggerUpdate};
@@ -29,6 +30,8 @@ pub(super) struct NewRuns {
     pub(super) runs: Vec<Run>,
     pub(super) plan: Option<Plan>,
     pub(super) concurrency: Option<Concurrency>,
+    /// The errors of the runs whose trigger has failed.
+    trigger_errors: Vec<String>,
 }
 
 /// The origin of a run.
@@ -42,7 +45,7 @@ pub(super) struct Origin {
 
 impl NewRuns {
     pub(super) fn new(workflow: Arc<str>, concurrency: Option<Concurrency>) -> NewRuns {
-        NewRuns { workflow, runs: Vec::new(), plan: None, concurrency }
+        NewRuns { workflow, runs: Vec::new(), plan: None, concurrency, trigger_errors: Vec::new() }
     }
 
     /// The head of another run.
@@ -68,6 +71,9 @@ impl NewRuns {
     ) {
         let version = deployed.workflow.version.to_string();
         for firing in firings {
+            if let TriggerResult::Failed(error) = &firing.result {
+                self.trigger_errors.push(error.message.clone());
+            }
             let head = self.head(partition, origin);
             let plan = deployed.workflow.compiled.plan.clone();
             let run = fleetline_workflow::Run::start(
@@ -107,6 +113,18 @@ impl NewRuns {
         let interpreter = Interpreter::new(resources.clone(), &head, &detail, Some(deployed.clone()), run);
         self.runs.push(Run::new(head, detail, Ok(Box::new(interpreter))));
     }
+}
+
+/// Builds new runs on a compute thread.
+pub(super) async fn build(
+    partition: &Arc<Partition>,
+    workflow: Arc<str>,
+    fill: impl FnOnce(&Partition, &mut NewRuns) -> Result<(), String> + Send + 'static,
+) -> Result<NewRuns, EngineError> {
+    let mut new = NewRuns::new(workflow.clone(), None);
+    let shared = partition.clone();
+    let job = move || isolated(|| fill(&shared, &mut new)).map(|()| new);
+    partition.resources.compute.run(&workflow, job).await.map_err(EngineError::Invalid)
 }
 
 /// How many more trigger events the workflow can accept now, which is at least 1.
@@ -167,6 +185,13 @@ pub(super) fn admit(
 ) -> Result<Admission, EngineError> {
     let mut state = partition.state.lock();
     capacity(partition, &mut state, &new.workflow, new.concurrency)?;
+    if let Some(last) = new.trigger_errors.last() {
+        let (count, report) = (new.trigger_errors.len() as u64, &mut state.workflow(&new.workflow).report);
+        report.errors += count;
+        report.last_error = Some(last.clone());
+        metrics::counter!("fleetline_workflow_trigger_errors_total", "workflow" => new.workflow.clone())
+            .increment(count);
+    }
     // The first turns of several runs could exceed the limits of one commit.
     let is_split = new.runs.len() > 1;
     partition.live_gauge.increment(new.runs.len() as f64);
@@ -255,8 +280,12 @@ impl FirstTurns {
         };
         let first = runs.first().filter(|_| !has_own_decider(workflow));
         let incarnation = first.map(|(_, admitted)| admitted.run.detail.incarnation);
-        let receipt =
-            partition.submit_start(Submission { cursor, ..self.submission }, workflow, incarnation, update);
+        let receipt = partition.submit_start(
+            Submission { cursor: cursor.or(self.submission.cursor), ..self.submission },
+            workflow,
+            incarnation,
+            update,
+        );
         for (submitted, Admitted { run, task, lacks_memory }) in runs {
             partition.spawn(task.drive(run, submitted, lacks_memory));
         }

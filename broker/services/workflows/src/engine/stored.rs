@@ -73,6 +73,15 @@ pub(super) struct Detail {
     /// The open calls that certainly haven't been made.
     #[prost(uint64, repeated, tag = "14")]
     pub(super) unsent_calls: Vec<u64>,
+    /// The run's own definition has ended it as cancelled.
+    #[prost(bool, tag = "15")]
+    pub(super) has_cancelled_itself: bool,
+    /// For a successor: the newest run that had followed from its predecessor before.
+    #[prost(message, optional, tag = "16")]
+    pub(super) earlier_attempt: Option<RunId>,
+    /// For a successor: the `Workflow` actions whose results it has kept.
+    #[prost(string, repeated, tag = "17")]
+    pub(super) kept_child_calls: Vec<String>,
 }
 
 /// The memory to reserve before a run's journal is read.
@@ -193,10 +202,13 @@ mod tests {
             is_of_alarms: true,
             removes_notes: true,
             unsent_calls: vec![9],
+            has_cancelled_itself: true,
+            earlier_attempt: Some(RunId { started_ms: 10, ..RunId::default() }),
+            kept_child_calls: vec!["c".to_owned()],
         };
         assert_eq!(
             detail.encode_to_vec(),
-            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x\x50\x07\x58\x08\x60\x01\x68\x01\x72\x01\x09"
+            b"\x08\x02\x10\x01\x18\x01\x20\x03\x2a\x02\x08\x04\x30\x05\x38\x01\x40\x06\x4a\x01x\x50\x07\x58\x08\x60\x01\x68\x01\x72\x01\x09\x78\x01\x82\x01\x02\x08\x0a\x8a\x01\x01c"
         );
         let triggers = Triggers {
             stream_since_ms: Some(1),

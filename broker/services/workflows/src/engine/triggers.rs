@@ -2,6 +2,7 @@
 
 pub(super) mod alarm_batches;
 pub(super) mod named_streams;
+mod readers;
 pub(super) mod records;
 pub(super) mod recurrence;
 pub(super) mod streams;
@@ -9,67 +10,66 @@ pub(super) mod streams;
 use std::sync::Arc;
 
 use fleetline_expression::Value;
-use fleetline_runtime::lag::Reader;
-use fleetline_runtime::leader::leading_term;
 use fleetline_types::PartitionId;
-use fleetline_workflow::Concurrency;
+use fleetline_workflow::{Concurrency, Firing, Trigger};
+use tokio::sync::oneshot;
 
+use super::commits::Submission;
 use super::compute::isolated;
 use super::interpreter::TurnHost;
-use super::partition::Partition;
+use super::messages::EngineError;
+use super::partition::{Partition, TriggerUpdate};
 use super::resources::{Deployed, Resources};
-use super::start::{NewRuns, Origin};
+use super::start::{Origin, build, start};
 
-/// Whether an enabled workflow has a trigger in the partition.
+/// Whether a workflow has a trigger with a position in the partition.
 pub(super) fn any_in(resources: &Resources, partition: PartitionId) -> bool {
-    let enabled = resources.enabled();
-    enabled.iter().any(|deployed| {
+    resources.with_positions().iter().any(|deployed| {
         records::reads(deployed, partition) || recurrence::is_scheduled(resources, deployed, partition)
     })
 }
 
-/// The runs that the workflow's trigger at `index` starts for the outputs of these events.
-async fn fire(
-    partition: &Arc<Partition>,
-    deployed: Deployed,
-    index: usize,
-    events: Vec<Value>,
-    concurrency: Option<Concurrency>,
-) -> Result<NewRuns, String> {
-    let workflow: Arc<str> = deployed.workflow.id.as_str().into();
-    let mut new = NewRuns::new(workflow.clone(), concurrency);
-    let shared = partition.clone();
-    let job = move || {
-        let compiled = &deployed.workflow.compiled;
-        let mut host = TurnHost::new(&shared.resources, Some(&deployed), shared.now_ms());
-        for outputs in events {
-            let firings = compiled.triggers[index].fire(&compiled.plan, outputs, &mut host)?;
-            new.add_firings(&shared, &deployed, &Origin::default(), firings);
-        }
-        Ok(new)
-    };
-    partition.resources.compute.run(&workflow, || isolated(job)).await
+/// The runs that an event starts. If the trigger can't be evaluated, that is one failed run.
+fn fire(deployed: &Deployed, trigger: &Trigger, outputs: Value, host: &mut TurnHost<'_>) -> Vec<Firing> {
+    let fired = isolated(|| trigger.fire(&deployed.workflow.compiled.plan, outputs.clone(), host));
+    fired.unwrap_or_else(|error| vec![trigger.failed(outputs, &error)])
 }
 
-/// Measures the lag of the triggers in the partitions that this node leads. Never returns.
+/// Starts the runs of the workflow's trigger at `index` for the outputs of these events, in one entry with `update`.
 ///
-/// A trigger stores its checkpoint within a second, even if its records start no run. So its position in memory isn't needed.
-pub(super) async fn watch_lag(resources: &Resources) {
-    let watch = &resources.failures.lag;
-    let readers = || {
-        watch.forget_losses(|workflow| resources.known(workflow).is_none());
-        let mut all = named_streams::readers(resources);
-        for deployed in resources.enabled() {
-            let id = &deployed.workflow.id;
-            let mut partitions = resources.handle.partitions();
-            partitions.retain(|at| {
-                records::reads(&deployed, *at) && leading_term(&*resources.devices, *at).is_some()
-            });
-            all.extend(partitions.into_iter().map(|partition| (id.clone(), partition, streams::group(id))));
+/// # Errors
+/// A limit is reached, and nothing is stored.
+async fn start_runs(
+    partition: &Arc<Partition>,
+    (deployed, index): (&Deployed, usize),
+    events: Vec<Value>,
+    concurrency: Option<Concurrency>,
+    update: impl Fn() -> Option<TriggerUpdate>,
+) -> Result<oneshot::Receiver<()>, EngineError> {
+    let mut failure: Option<String> = None;
+    loop {
+        let (deployed, events, error) = (deployed.clone(), events.clone(), failure.clone());
+        let built = build(partition, deployed.workflow.id.as_str().into(), move |partition, new| {
+            let trigger = &deployed.workflow.compiled.triggers[index];
+            let mut host = TurnHost::new(&partition.resources, Some(&deployed), partition.now_ms());
+            new.concurrency = concurrency;
+            for outputs in events {
+                let firings = match &error {
+                    Some(error) => vec![trigger.failed(outputs, error)],
+                    None => fire(&deployed, trigger, outputs, &mut host),
+                };
+                new.add_firings(partition, &deployed, &Origin::default(), firings);
+            }
+            Ok(())
+        });
+        let started = match built.await {
+            Ok(new) => start(partition, new, Submission::default(), update()).await,
+            Err(error) => Err(error),
+        };
+        match started {
+            // The runs don't fit into one entry.
+            Err(EngineError::Invalid(error)) if failure.is_none() => failure = Some(error),
+            started => return started,
         }
-        let reader =
-            |(name, partition, group)| Reader { name, partition, groups: vec![group], position: None };
-        all.into_iter().map(reader).collect()
-    };
-    watch.run(&*resources.cluster, readers).await;
+    }
 }

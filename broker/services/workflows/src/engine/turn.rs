@@ -187,6 +187,7 @@ impl Run {
             Cause::Inputs(inputs) => {
                 let is_cancelled = inputs.iter().any(|input| matches!(input, Input::Cancel));
                 let mut decision = execution.turn(now_ms, inputs);
+                self.detail.has_cancelled_itself = decision.status == RunStatus::Cancelled && !is_cancelled;
                 if is_cancelled && !decision.status.has_ended() {
                     decision.status = RunStatus::Cancelled;
                     decision.calls.clear();

@@ -1,4 +1,4 @@
-//! Starts one run for an event of Event Grid or CloudEvents, however often it is delivered.
+//! Starts one run for an event of Event Grid or CloudEvents, or for a message in a route's batch, however often it is delivered.
 //!
 //! A new run gets the event's *content key*, which tells it from all other events. The runs that release 0.4.0 started have an
 //! *ID key*, which has only the event's source and ID. An event is a repeat if the run with its ID key may be its own.
@@ -13,8 +13,21 @@ use super::api::Api;
 use super::history;
 use crate::engine::{EngineError, Start};
 
+/// Whether a body is a batch of a webhook endpoint with the format `json`.
+pub(super) fn is_routed_batch(body: &Value) -> bool {
+    !body.items().is_empty() && body.items().iter().all(is_routed_message)
+}
+
+fn is_routed_message(event: &Value) -> bool {
+    ["id", "route", "enqueuedTime"].iter().all(|field| event[*field].as_str().is_some())
+        && event["systemProperties"].as_object().is_some()
+}
+
 /// `start` has the outputs for this event. An event without an ID starts a run each time.
 pub(super) async fn start(api: &Api, start: Start<'_>, event: &Value) -> Result<(), EngineError> {
+    if is_routed_message(event) {
+        return api.runs.start(Start { key: Some(&message_key(event)), ..start }).await.map(drop);
+    }
     let Some(id_key) = id_key(event) else { return api.runs.start(start).await.map(drop) };
     let content_key = content_key(event);
     let (by_id, by_content) =
@@ -59,6 +72,13 @@ fn content_key(event: &Value) -> String {
         event["data_base64"].clone(),
     ]);
     format!("event:{}", BASE64.encode(digest(&SHA256, identity.to_json().as_bytes())))
+}
+
+/// The ID is unique only within one hub. The properties are left out, because an enrichment can change before a replay.
+fn message_key(message: &Value) -> String {
+    let fields = ["id", "route", "enqueuedTime", "deviceId", "topic", "stream"];
+    let identity: Value = fields.iter().map(|field| message[*field].clone()).collect();
+    format!("message:{}", BASE64.encode(digest(&SHA256, identity.to_json().as_bytes())))
 }
 
 /// The same value for each way to write it: with sorted keys, and with `1.0` as `1`.

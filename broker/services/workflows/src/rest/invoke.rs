@@ -142,10 +142,14 @@ async fn start(api: &Api, app: &App, request: &mut RestRequest) -> RestResult {
 
     let key = header(request, "idempotency-key");
     let start = Start { app, workflow, trigger: &trigger.name, outputs: &outputs, key, wait: Duration::ZERO };
-    if event_type == Some("Notification") && key.is_none() {
+    let plan = &workflow.compiled.plan;
+    // A `Response` answers for the whole batch.
+    let is_routed_batch = header(request, "webhook-id").is_some()
+        && !plan.has_response()
+        && events::is_routed_batch(&outputs["body"]);
+    if (event_type == Some("Notification") || is_routed_batch) && key.is_none() {
         return start_each_event(api, &start).await;
     }
-    let plan = &workflow.compiled.plan;
     let waits = plan.has_response() && !plan.has_async_response();
     let wait = if waits { RESPONSE_WAIT } else { Duration::ZERO };
     let encoded =
@@ -175,7 +179,7 @@ async fn start(api: &Api, app: &App, request: &mut RestRequest) -> RestResult {
     Ok(response)
 }
 
-/// Starts a run for each Event Grid event, each with its own key, because a sender regroups batches when it retries.
+/// Starts a run for each event of a batch, each with its own key, because a sender regroups batches when it retries.
 ///
 /// A sender doesn't retry after 400, so an invalid event is reported only when all other events have been started.
 async fn start_each_event(api: &Api, batch: &Start<'_>) -> RestResult {

@@ -88,7 +88,7 @@ pub(super) async fn status(api: Arc<Api>, request: RestRequest) -> RestResult {
     let scope = Scope::of(&api, &request).await?;
     scope.ensure_known(&api).await?;
     let (apps, mut status) = tokio::join!(api.apps.all(), api.runs.status());
-    api.runs.add_named_streams(&mut status, &apps).await;
+    api.runs.complete_status(&mut status, &apps).await;
     let deployed = apps.iter().flat_map(|app| app.workflows.values());
     let deployed_by_id: BTreeMap<&str, _> =
         deployed.clone().map(|workflow| (workflow.id.as_str(), workflow)).collect();
@@ -109,7 +109,6 @@ pub(super) async fn status(api: Arc<Api>, request: RestRequest) -> RestResult {
     for (id, state, mut counts) in rows.into_iter().filter(|(id, ..)| scope.contains(id)) {
         if !may_read_content(&request) {
             counts.last_error = counts.last_error.map(|_| "the trigger could not be evaluated".to_owned());
-            counts.recent_errors.clear();
         }
         let next_tick_ms =
             deployed_by_id.get(id.as_str()).and_then(|workflow| workflow.next_tick_ms(api.now_ms()));
@@ -127,8 +126,12 @@ pub(super) async fn search(api: Arc<Api>, request: RestRequest) -> RestResult {
     let with_errors = request.query.flag("errors")? == Some(true);
     let mut page = find(&api, &request).await?;
     let (api, request, deadline) = (&*api, &request, Instant::now() + ERRORS_TIMEOUT);
+    let reopened = &std::mem::take(&mut page.reopened);
     let describe = |head: RunHead| async move {
         let mut properties = history::summary(&head, is_paused);
+        if reopened.contains(&head.id) {
+            properties.insert("reopened", true);
+        }
         if with_errors && matches!(head.status(), RunStatus::Failed | RunStatus::TimedOut) {
             let _ = timeout_at(deadline, add_errors(api, request, head.id, &mut properties)).await;
         }
@@ -176,7 +179,7 @@ async fn find(api: &Api, request: &RestRequest) -> Result<RunPage, RestError> {
     if request.query.flag("byEndTime")? == Some(true) {
         filter.ended_since_ms = std::mem::take(&mut filter.since_ms);
     }
-    Ok(api.runs.list(filter).await)
+    Ok(api.runs.list_with_takeovers(filter).await)
 }
 
 fn page_json(api: &Api, request: &RestRequest, page: &RunPage, runs: Vec<Value>) -> RestResult {

@@ -245,6 +245,23 @@ async fn an_event_whose_run_has_an_id_key_is_not_repeated() {
 }
 
 #[tokio::test]
+async fn a_routed_message_starts_one_run_however_its_batches_are_grouped() {
+    let message = |offset: u32| json!({ "id": format!("0-{offset}-0"), "route": "hot", "enqueuedTime": "2026-01-01T00:00:00Z", "systemProperties": {} });
+    for split_on in [None, Some("@triggerBody()")] {
+        let receiver = Receiver::new(split_on).await;
+        for (id, offsets, expected) in [("a", 0..3, (3, 0)), ("b", 2..4, (4, 1)), ("c", 0..4, (4, 5))] {
+            let batch: Json = offsets.map(message).collect();
+            assert_eq!(
+                receiver.deliver(&format!("webhook-id: {id}\r\n"), &batch.to_string()).await,
+                expected
+            );
+        }
+    }
+    let other_sender = Receiver::new(None).await;
+    assert_eq!(other_sender.deliver("webhook-id: a\r\n", r#"[{"id":"1"},{"id":"2"}]"#).await, (1, 0));
+}
+
+#[tokio::test]
 async fn the_events_of_a_batch_with_one_id_start_one_run_each() {
     let receiver = Receiver::new(Some("@triggerBody()")).await;
     let events = ["a", "b", "c"].map(|subject| grid_event(subject, json!(1)));

@@ -48,7 +48,8 @@ pub(super) async fn disable(api: Arc<Api>, request: RestRequest) -> RestResult {
 }
 
 async fn set_enabled(api: &Api, request: &RestRequest, enabled: bool) -> RestResult {
-    let from_ms = query(request, "from").map(parse_timestamp).transpose()?;
+    let time = |text: &str| if text == "now" { Ok(api.now_ms()) } else { parse_timestamp(text) };
+    let from_ms = query(request, "from").map(time).transpose()?;
     let mut edit = Edit::existing(&api.apps, request.params.get("app")).await?;
     edit.set_enabled(request.params.get("workflow"), enabled, from_ms)?;
     edit.save().await?;

@@ -1,48 +1,46 @@
 //! Keeps the values hidden that a run takes over from a run with another definition.
 //!
 //! The definition decides what a history hides, and a correction can remove the reason for hiding a value. So both histories
-//! are compared. Each step that the new history would reveal gets `secureData` in the new run's copy of the definition.
+//! are compared. Each kept step that the new history would reveal gets `secureData` in the new run's copy of the definition.
+//! That also hides the steps that read it.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fleetline_expression::Value;
 
 use crate::history::{History, StepView};
 use crate::plan::Plan;
 use crate::run::Run;
+use crate::step::StepId;
 
 const INPUTS: &[&str] = &["inputs"];
 const EVERYTHING: &[&str] = &["inputs", "outputs"];
 
-/// Returns `run`, which has only kept steps so far, with a plan that shows no more of them than `old` does.
-pub(super) fn keep_hidden(old: &Run, mut run: Run) -> Result<Run, String> {
-    let before = History::of(old, true);
+/// A plan with which the new `run` shows less of its trigger and of the steps `kept` from `old`, or `None` if it shows no more than
+/// `old` does. Hiding one step can end the masking of another, so the caller asks again with that plan.
+pub(super) fn secured_plan(old: &Run, run: &Run, kept: &BTreeSet<StepId>) -> Result<Option<Plan>, String> {
+    let (before, now) = (History::of(old, true), History::of(run, true));
     let steps_before: BTreeMap<_, _> = before.steps.iter().map(|step| (key(step), step)).collect();
-    // Hiding one step can end the masking of another, so this repeats until nothing changes.
-    loop {
-        let now = History::of(&run, true);
-        let plan = run.plan();
-        let mut definition = plan.definition().clone();
-        if revealed(&before.trigger, &now.trigger).is_some() {
-            for (name, _) in plan.definition()["triggers"].entries() {
-                secure(&mut definition, &["triggers".to_owned(), name.clone()], EVERYTHING);
-            }
+    let plan = run.plan();
+    let kept: BTreeSet<usize> =
+        kept.iter().filter_map(|id| plan.find_action(&old.state.action(*id).name)).collect();
+    let mut definition = plan.definition().clone();
+    if revealed(&before.trigger, &now.trigger).is_some() {
+        for (name, _) in plan.definition()["triggers"].entries() {
+            secure(&mut definition, &["triggers".to_owned(), name.clone()], EVERYTHING);
         }
-        for step in &now.steps {
-            if let Some(parts) = steps_before.get(&key(step)).and_then(|earlier| revealed(earlier, step))
-                && let Some(position) = plan.find_action(&step.name)
-            {
-                secure(&mut definition, &plan.actions[position].place.path, parts);
-            }
-        }
-        if definition == *plan.definition() {
-            return Ok(run);
-        }
-        let secured: Plan = plan.with_definition(definition).map_err(|error| error.to_string())?;
-        let folded = Run::fold(Arc::new(secured), [&run.unstored]).map_err(|error| error.to_string())?;
-        run.state = folded.state;
     }
+    for step in &now.steps {
+        if let Some(position) = plan.find_action(&step.name).filter(|position| kept.contains(position))
+            && let Some(parts) = steps_before.get(&key(step)).and_then(|earlier| revealed(earlier, step))
+        {
+            secure(&mut definition, &plan.actions[position].place.path, parts);
+        }
+    }
+    if definition == *plan.definition() {
+        return Ok(None);
+    }
+    plan.with_definition(definition).map(Some).map_err(|error| error.to_string())
 }
 
 fn key(step: &StepView) -> (String, Vec<u32>) {

@@ -6,7 +6,7 @@ import { bytes, count, date, short } from "../format.js";
 import * as hub from "../hub.js";
 import * as router from "../router.js";
 import * as store from "../store.js";
-import { badge, codeList, dataTable, detailHeading, facts, labeled, loadInto, note, plural, redraw, secret, textInput, withCode } from "../widgets.js";
+import { badge, codeList, dataTable, detailHeading, facts, labeled, loadInto, note, plural, redraw, secret, select, textInput, withCode } from "../widgets.js";
 import { Draft, unsavedDrafts } from "../workflows/draft.js";
 import { codeInput, jsonOf } from "../workflows/fields.js";
 import { isSameName, pretty } from "../workflows/json.js";
@@ -18,8 +18,7 @@ import { workflowRun } from "./workflow-run.js";
 
 /**
  * @typedef {{workflow: string, started: number, live: number, ended: number, failed: number, bytes: number, lag: number, missed: number, lastError?: string,
- *   open?: number, repeats?: number, triggerErrors?: number, recentErrors?: TriggerError[]}} Counts
- * @typedef {{time: string, source: string, message: string, count: number}} TriggerError
+ *   open?: number, repeats?: number, triggerErrors?: number}} Counts
  * @typedef {object} Workflow
  * @property {string} app
  * @property {string} name
@@ -140,6 +139,21 @@ async function startDialog({ app, name, properties }) {
 }
 
 /**
+ * Asks what becomes of the records that have arrived while the workflow was disabled.
+ * @param {Workflow} found
+ * @param {() => Promise<void>} refresh
+ */
+function enableDialog({ app, name, counts }, refresh) {
+  const choice = select([["", "Process them"], ["now", "Skip them, and continue with new records"]]);
+  formDialog({
+    title: `Enable ${name}?`,
+    content: labeled("Waiting records", choice, `Its triggers haven't read ${plural(counts.lag, "record")}.`),
+    action: "Enable",
+    run: () => hub.call("POST", hub.withQuery(pathOf(app, name, "enable"), choice.value ? { from: choice.value } : {})).then(refresh),
+  });
+}
+
+/**
  * @param {Workflow} found
  * @param {() => Promise<void>} refresh
  */
@@ -151,7 +165,7 @@ function controls(found, refresh) {
   /** @param {...string} parts */
   const post = (...parts) => hub.call("POST", pathOf(app, name, ...parts));
   const showUrl = () => post("triggers", request, "listCallbackUrl").then(({ value }) => resultDialog("Trigger URL", secret("Anybody with this URL can start runs.", value)), report);
-  const disable = () => confirmDialog(`Disable ${name}?`, "Its triggers start no more runs. Alarms and other events that arrive meanwhile start no run, not even after you enable it again. Active runs continue.", "Disable", () => post("disable").then(refresh));
+  const disable = () => confirmDialog(`Disable ${name}?`, "Its triggers start no more runs. Messages, alarms and other events wait until you enable it again. Active runs continue.", "Disable", () => post("disable").then(refresh));
   const remove = () => confirmDialog(`Delete ${name}?`, "Its active runs are cancelled.", "Delete", async () => {
     await hub.call("DELETE", pathOf(app, name));
     router.go("#/workflows");
@@ -161,7 +175,7 @@ function controls(found, refresh) {
       request && control("Trigger URL", showUrl),
       properties.state === "Enabled"
         ? [control("Start run", () => startDialog(found).catch(report)), control("Disable", disable)]
-        : control("Enable", () => post("enable").then(refresh, report)),
+        : control("Enable", () => (found.counts?.lag > 0 ? enableDialog(found, refresh) : post("enable").then(refresh, report))),
     ],
     may.changeWorkflows && [control("Delete", remove), h("a", { class: "button", href: `#/${pathOf(app, name, "edit")}` }, icon("edit", "small"), "Edit")]);
 }
@@ -180,12 +194,7 @@ const summary = ({ properties, counts, perMinute }) => h("div", { class: "pad st
   counts?.repeats > 0 && ["Repeats skipped", count(counts.repeats)],
   counts?.triggerErrors > 0 && ["Trigger errors", count(counts.triggerErrors)],
   ["History", bytes(counts?.bytes ?? 0)],
-]), counts?.lastError && h("p", { class: "problem" }, `Last trigger error: ${counts.lastError}`),
-counts?.recentErrors?.length > 0 && h("ul", { "aria-label": "Recent trigger errors" }, counts.recentErrors.map(triggerError)));
-
-/** @param {TriggerError} error */
-const triggerError = (error) =>
-  h("li", {}, `${date(Date.parse(error.time))}, ${error.source || "schedule"}: ${error.message} (${plural(error.count, "time")})`);
+]), counts?.lastError && h("p", { class: "problem" }, `Last trigger error: ${counts.lastError}`));
 
 /**
  * The page `#/workflows/APP/NAME`, and the pages below it.

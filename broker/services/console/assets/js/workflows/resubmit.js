@@ -92,7 +92,7 @@ async function failedRuns(filter, hours) {
 }
 
 /**
- * Resubmits runs one by one, for as long as `proceed` returns true. The hub skips a run that has a successor.
+ * Resubmits runs one by one, for as long as `proceed` returns true. The hub skips a run whose successor has taken over.
  * @param {Run[]} runs
  * @param {Options} options
  * @param {(progress: string) => boolean} proceed
@@ -137,7 +137,7 @@ export async function resubmitFailures(filter, refresh) {
   function load() {
     fill(status, "Counting…");
     const loading = selection = failedRuns(filter, period.value).then((runs) => {
-      const open = runs.filter(({ properties }) => !properties.successor);
+      const open = runs.filter(({ properties }) => !properties.successor || properties.reopened);
       return { open, skipped: runs.length - open.length };
     });
     loading.then(({ open, skipped }) => `${plural(open.length, "run")} will be resubmitted.${skipped > 0 ? ` ${plural(skipped, "run")} with a successor will be skipped.` : ""}`,

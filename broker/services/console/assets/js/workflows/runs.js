@@ -21,7 +21,7 @@ import { badge } from "../widgets.js";
  * @property {{scopeName: string, itemIndex: number}[]} [repetitionIndexes]
  * @property {{startTime: string, code: string, error?: Failure}[]} [retryHistory]
  * @typedef {Progress & ResultDetails} Result One execution of a step.
- * @typedef {{predecessor?: {name: string}, successor?: {name: string}, failedStep?: {name: string, error: Failure}}} Repair
+ * @typedef {{predecessor?: {name: string}, successor?: {name: string}, reopened?: boolean, failedStep?: {name: string, error: Failure}}} Repair
  * @typedef {object} Run The runs in a list have no definition, trigger and steps.
  * @property {string} name
  * @property {string} app

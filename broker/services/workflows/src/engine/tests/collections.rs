@@ -60,6 +60,19 @@ async fn one_run_gets_the_matching_alarms_of_a_period_from_all_partitions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_alarm_whose_condition_fails_is_a_failed_run_between_the_collected_alarms() {
+    let conditions = json!([{ "expression": "@less(div(1, sub(int(triggerBody().deviceId), 3)), 9)" }]);
+    let world = world_with(&[("w", chain(with(collecting(), "conditions", conditions), []))]).await;
+    raise(&world, 0..7);
+    pass(200).await;
+    let runs = world.runs("w").await;
+    let [failed, common] = &runs[..] else { panic!("{runs:?}") };
+    assert_eq!(world.history(failed.id).await.error.unwrap().code, "TriggerFailed");
+    let outputs = world.history(common.id).await.trigger.outputs.unwrap();
+    assert_eq!(outputs["body"]["count"].as_i64(), Some(6));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_large_flood_is_counted_and_only_its_beginning_is_listed() {
     let world = world_with(&[("w", chain(collecting(), []))]).await;
     raise(&world, 0..2000);

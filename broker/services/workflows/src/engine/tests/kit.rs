@@ -23,7 +23,8 @@ use crate::engine::handle::{Started, WorkflowStatus};
 use crate::engine::limits::Limits;
 use crate::engine::resources::Resources;
 use crate::engine::{
-    CallContext, Caller, Decider, Decision, Engine, EngineError, Execution, Handle, Input, Prepared, Start,
+    CallContext, Caller, Decider, Decision, Engine, EngineError, Execution, Handle, Input, Prepared,
+    Resubmission, Start,
 };
 
 pub(super) const APP: &str = "app";
@@ -248,6 +249,19 @@ impl World {
         self.request(workflow, json!(0), None, 0).await.unwrap().runs[0]
     }
 
+    /// Resubmits a whole run of `w` as a bulk resubmission does.
+    pub(super) async fn resubmit_once(&self, run: RunId) -> Vec<RunId> {
+        let app = self.apps.app(APP).unwrap();
+        let once = Resubmission { once: true, ..Resubmission::default() };
+        self.handle.resubmit(&app, app.workflow("w").unwrap(), run, once).await.unwrap()
+    }
+
+    /// The consumer groups for which retention waits.
+    pub(super) async fn holding_groups(&self, partition: PartitionId) -> Vec<String> {
+        let readers = self.first_engine().readers().of_partition(partition).await.unwrap();
+        readers.into_iter().flat_map(|reader| reader.groups).collect()
+    }
+
     pub(super) fn send(&self, device: &str, body: Json) {
         let record = EventRow {
             device: device.to_owned(),
@@ -278,7 +292,7 @@ impl World {
     pub(super) async fn status(&self, workflow: &str) -> WorkflowStatus {
         let mut status = self.handle.status().await;
         let apps: Vec<_> = self.apps.app(APP).into_iter().collect();
-        self.handle.add_named_streams(&mut status, &apps).await;
+        self.handle.complete_status(&mut status, &apps).await;
         status.workflows.remove(&format!("{APP}/{workflow}")).unwrap_or_default()
     }
 

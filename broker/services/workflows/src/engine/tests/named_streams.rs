@@ -77,7 +77,7 @@ async fn each_record_of_the_queues_stream_starts_one_run_in_order() {
     pass(120).await;
     assert_eq!(world.emitted(), ["1", "2", "3", "4", "5"]);
 
-    world.enable("w", false, None).await;
+    world.deploy(&[("other", chain(request(), []))]).await;
     pass(5).await;
     assert!(groups(&world, partition).await.is_empty());
 }
@@ -105,7 +105,7 @@ async fn the_group_of_an_unreadable_app_does_not_keep_other_unused_groups() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_workflow_that_moves_to_a_stream_begins_at_its_end_and_passes_a_record_that_its_trigger_fails_on() {
+async fn a_workflow_that_moves_to_a_stream_begins_at_its_end_and_keeps_a_record_that_its_trigger_fails_on() {
     let world = World::with(&[]).await;
     let partition = create_orders(&world).await;
     connect(&world, "").await;
@@ -122,7 +122,7 @@ async fn a_workflow_that_moves_to_a_stream_begins_at_its_end_and_passes_a_record
     pass(5).await;
     assert_eq!(world.emitted(), ["1", "3"]);
     let status = world.status("w").await;
-    assert_eq!((status.trigger_errors, status.last_error.is_some()), (1, true));
+    assert_eq!((status.trigger_errors, status.last_error.is_some(), status.open), (1, true, 1));
 
     world.enable("w", true, Some(began_ms)).await;
     pass(5).await;
@@ -182,23 +182,23 @@ async fn a_record_after_a_deployment_waits_for_the_new_conditions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiting_trigger_is_reported_before_and_after_retention_reaches_it() {
+async fn a_disabled_workflow_holds_its_records_and_reports_those_that_are_deleted() {
     let world = World::with(&[]).await;
     connect(&world, "*").await;
-    let retention = StreamRetention { time_ms: Some(200_000), ..StreamRetention::default() };
-    let stream = named_streams::create(world.hub.node(1).as_ref(), "orders", 1, retention).await.unwrap();
-    let partition = stream.partition(0).unwrap();
-    world.deploy(&[("w", receiver(|trigger| limited(trigger, 1, 1)))]).await;
-    let has = |id: &str| world.first_engine().health_issues().iter().any(|issue| issue.id == id);
+    let partition = create_orders(&world).await;
+    world.deploy(&[("w", receiver(|trigger| trigger))]).await;
     pass(1).await;
-    (0..20).for_each(|_| order(&world, partition, "1"));
-    pass(80).await;
-    assert!(!has("workflow-behind"));
-    pass(40).await;
-    assert!(has("workflow-behind") && !has("workflow-lost-records"));
-    assert!(world.status("w").await.lag_age_ms > Some(100_000));
+    world.enable("w", false, None).await;
+    pass(10).await;
+    ["1", "2", "3"].into_iter().for_each(|body| order(&world, partition, body));
+    pass(100).await;
+    let status = world.status("w").await;
+    assert!(status.lag == 3 && status.lag_age_ms >= Some(100_000) && world.emitted().is_empty());
+    assert_eq!(world.holding_groups(partition).await, groups(&world, partition).await);
+    assert!(world.first_engine().health_issues().is_empty());
 
-    world.hub.trim(partition.0, 19);
-    pass(600).await;
-    assert!(!has("workflow-behind") && has("workflow-lost-records"));
+    world.hub.trim(partition.0, 1);
+    world.enable("w", true, None).await;
+    pass(5).await;
+    assert_eq!((world.emitted(), world.status("w").await.missed), (vec!["2".to_owned(), "3".to_owned()], 1));
 }

@@ -10,7 +10,9 @@ use fleetline_workflow::project::{File, Problem};
 use serde_json::{Value as Json, json};
 
 use self::Expected::{Continues, ReadsAgain, StartsOver};
-use self::Step::{Add, AddEarliest, AddFromNow, Delete, Deploy, Enable, Failover, Replay, Restore, RollBack};
+use self::Step::{
+    Add, AddEarliest, AddFromNow, Delete, Deploy, Enable, Failover, Replay, Restore, RollBack, Skip,
+};
 use super::kit::*;
 use crate::apps::{Edit, Source};
 
@@ -40,6 +42,8 @@ enum Step {
     Enable(bool),
     /// Enables the workflow from the time of its first deployment.
     Replay,
+    /// Enables the workflow from the present.
+    Skip,
     RollBack,
     Delete,
     /// Restarts all nodes with the pause that a restore leaves.
@@ -73,7 +77,10 @@ const TABLE: &[(&[Step], Expected)] = &[
     (&[Restore, Add], Continues),
     (&[Add, Failover], Continues),
     (&[Add, Replay], ReadsAgain),
-    (&[Enable(false), Add, Enable(true)], StartsOver),
+    (&[Enable(false), Add, Enable(true)], Continues),
+    (&[Enable(false), Enable(false), Failover, Enable(true)], Continues),
+    (&[Enable(false), AddEarliest, Enable(true)], Continues),
+    (&[Enable(false), Skip], StartsOver),
     (&[Deploy(&["other"]), RollBack], StartsOver),
     (&[Delete, Deploy(&["t"])], StartsOver),
 ];
@@ -151,6 +158,7 @@ impl Case {
             AddFromNow => drop(self.deploy(&["t", "other"], Some(world.hub.now_ms())).await.unwrap()),
             Enable(enabled) => world.enable("w", enabled, None).await,
             Replay => world.enable("w", true, Some(self.began_ms)).await,
+            Skip => world.enable("w", true, Some(world.hub.now_ms())).await,
             RollBack | Delete => {
                 let mut edit = Edit::existing(&world.apps, APP).await.unwrap();
                 if step == Delete {

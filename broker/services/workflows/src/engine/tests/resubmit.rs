@@ -1,6 +1,6 @@
 //! The links between a run and its successor, through repetitions, deletions and failovers.
 
-use fleetline_runs::{RunHead, RunId};
+use fleetline_runs::{RunFilter, RunHead, RunId, RunStatus};
 use futures::future::join_all;
 use serde_json::{Value as Json, json};
 
@@ -109,4 +109,68 @@ async fn a_child_is_skipped_if_its_parent_was_resubmitted() {
     world.handle.resubmit(&app, app.workflow("parent").unwrap(), parent, ONCE).await.unwrap();
     assert_eq!(resubmit(&world, child, ONCE).await.unwrap(), []);
     assert_eq!(resubmit(&world, child, ALWAYS).await.unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_child_is_resubmitted_if_the_successor_of_its_parent_has_kept_its_call() {
+    let workflows = [("w", chain(request(), [fail()])), ("parent", chain(request(), [child("w"), fail()]))];
+    let world = World::with(&workflows).await;
+    let parent = world.start("parent").await;
+    pass(1).await;
+    let app = world.apps.app(APP).unwrap();
+    let after_the_call = Resubmission { from_action: Some("a1"), ..ONCE };
+    world.handle.resubmit(&app, app.workflow("parent").unwrap(), parent, after_the_call).await.unwrap();
+    assert_eq!(world.resubmit_once(world.runs("w").await[0].id).await.len(), 1);
+}
+
+/// The open failures as the list and the status have them.
+async fn open_failures(world: &World) -> Vec<RunId> {
+    let statuses = vec![RunStatus::Failed.into()];
+    let mut filter = RunFilter { statuses, has_successor: Some(false), limit: 2, ..RunFilter::default() };
+    let mut open = Vec::new();
+    loop {
+        let page = world.handle.list_with_takeovers(filter.clone()).await;
+        open.extend(page.runs.iter().map(|head| head.id));
+        filter.before = page.next;
+        if page.next.is_none() {
+            assert_eq!(world.status("w").await.open, open.len() as u64);
+            return open;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_successor_hands_the_work_back() {
+    for trigger in [request(), limited(request(), 9, 9)] {
+        let (world, failed) = with_failures(trigger.clone()).await;
+        world.deploy(&[("w", chain(trigger, [wait(60)]))]).await;
+        for head in &failed {
+            for _ in 0..2 {
+                pass(1).await;
+                let attempt = world.resubmit_once(head.id).await[0];
+                assert_eq!(world.resubmit_once(head.id).await, []);
+                assert!(!open_failures(&world).await.contains(&head.id));
+                world.handle.cancel(attempt).await.unwrap();
+            }
+        }
+        assert_eq!(open_failures(&world).await.len(), 6);
+        for head in &failed {
+            pass(1).await;
+            assert_eq!(world.resubmit_once(head.id).await.len(), 1);
+            // Cancelling a needless further attempt reopens nothing.
+            let needless = resubmit(&world, head.id, ALWAYS).await.unwrap()[0];
+            world.handle.cancel(needless).await.unwrap();
+        }
+        pass(100).await;
+        assert_eq!(open_failures(&world).await, []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_successor_that_cancels_itself_has_taken_over() {
+    let (world, failed) = with_failures(request()).await;
+    let stop = json!({"type": "Terminate", "inputs": {"runStatus": "Cancelled"}});
+    world.deploy(&[("w", chain(request(), [stop]))]).await;
+    assert_eq!(world.resubmit_once(failed[0].id).await.len(), 1);
+    assert_eq!(world.resubmit_once(failed[0].id).await, []);
 }

@@ -1,6 +1,7 @@
 //! Stream triggers and schedules.
 
 use fleetline_expression::time::parse_ms;
+use fleetline_runs::RunStatus::{Failed, Succeeded};
 use serde_json::json;
 
 use super::kit::*;
@@ -18,7 +19,7 @@ async fn filters_conditions_and_one_run_per_device() {
     world.send("dev-3", json!(null));
     pass(5).await;
     let status = world.status("w").await;
-    assert_eq!((status.started, status.trigger_errors, status.last_error.is_some()), (2, 1, true));
+    assert_eq!((status.started, status.trigger_errors, status.last_error.is_some()), (3, 1, true));
     world.hub.lead(FIRST, Some(2));
     world.send("dev-1", json!(95));
     pass(60).await;
@@ -28,26 +29,49 @@ async fn filters_conditions_and_one_run_per_device() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_error_names_its_device_and_outlasts_the_errors_of_another() {
-    let condition = json!([{"expression": "@greater(triggerBody()['body'], 90)"}]);
-    let trigger = with(hub("telemetry", json!({})), "conditions", condition);
-    let world = World::with(&[("w", chain(trigger, [emit(BODY)]))]).await;
-    let sent_ms = world.hub.now_ms();
-    world.send("boiler", json!("95.5"));
+async fn a_record_whose_condition_fails_is_a_failed_run_until_it_is_resubmitted() {
+    let version = |value: &str| {
+        let trigger = limited(hub("telemetry", json!({"oneRunPerDevice": true})), 1, 1);
+        let trigger = with(trigger, "conditions", json!([{"expression": format!("@greater({value}, 90)")}]));
+        [("w", chain(trigger, [emit(BODY)]))]
+    };
+    let world = World::with(&version("triggerBody()['body']")).await;
+    for (device, value) in [("hot", json!("95.5")), ("cold", json!("20")), ("hot", json!(99))] {
+        world.send(device, value);
+    }
     pass(5).await;
-    (0..50).for_each(|_| world.send("door", json!(null)));
+    world.crash(1);
     pass(5).await;
-    let status = world.status("w").await;
-    let recent: Vec<_> = status.recent_errors.iter().map(|error| (&*error.source, error.count)).collect();
-    assert_eq!(recent, [("device door", 50), ("device boiler", 1)]);
-    assert!(status.recent_errors[1].message.contains("but got a string"));
-    assert!((sent_ms..sent_ms + 5000).contains(&status.recent_errors[1].time_ms));
-    assert!(status.last_error.unwrap().starts_with("device door at "));
+    assert_eq!(world.statuses("w").await, [Failed, Failed, Succeeded]);
+    let runs = world.runs("w").await;
+    let error = world.history(runs[0].id).await.error.unwrap();
+    assert!(
+        runs[0].device == "hot"
+            && error.code == "TriggerFailed"
+            && error.message.contains("but got a string")
+    );
 
-    (0..30).for_each(|number| world.send(&format!("door-{number}"), json!(null)));
+    let too_early = world.resubmit_once(runs[0].id).await[0];
+    world.deploy(&version("float(triggerBody()['body'])")).await;
+    for run in [too_early, runs[1].id] {
+        pass(5).await;
+        world.resubmit_once(run).await;
+    }
     pass(5).await;
+    assert_eq!(world.emitted(), ["99", "95.5"]);
     let status = world.status("w").await;
-    assert_eq!((status.trigger_errors, status.recent_errors.len()), (81, 20));
+    assert_eq!((status.failed, status.open, status.live), (3, 0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tick_whose_condition_fails_is_one_failed_run() {
+    let trigger =
+        with(schedule("Recurrence", 10), "conditions", json!([{"expression": "@less(triggerBody(), 1)"}]));
+    let world = World::with(&[("w", chain(trigger, [emit("tick")]))]).await;
+    pass(15).await;
+    world.crash(1);
+    pass(10).await;
+    assert_eq!(world.statuses("w").await, [Failed; 3]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,20 +108,56 @@ async fn a_limit_of_one_keeps_the_order_and_own_records_start_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_enabled_workflow_starts_at_the_end_or_at_a_given_time() {
+async fn an_enabled_workflow_continues_at_its_position_or_at_a_given_time() {
     let world = World::with(&[("w", chain(telemetry(), [emit(BODY)]))]).await;
     let began_ms = world.hub.now_ms();
-    for (number, enabled) in [(1, true), (2, false), (3, true)] {
+    for (number, enabled) in [(1, true), (2, false)] {
         world.enable("w", enabled, None).await;
         world.send("dev-1", json!(number));
         pass(5).await;
     }
-    assert_eq!(world.emitted(), ["1", "3"]);
+    world.crash(1);
+    pass(5).await;
+    assert_eq!((world.emitted().len(), world.status("w").await.lag), (1, 1));
+    assert_eq!(world.holding_groups(FIRST).await, ["$workflow/app/w"]);
+    world.enable("w", true, None).await;
+    world.send("dev-1", json!(3));
+    pass(5).await;
+    assert_eq!(world.emitted(), ["1", "2", "3"]);
     world.enable("w", true, Some(began_ms + 1000)).await;
     pass(5).await;
     world.crash(1);
     pass(5).await;
-    assert_eq!(world.emitted(), ["1", "3", "2", "3"]);
+    assert_eq!(world.emitted(), ["1", "2", "3", "2", "3"]);
+    world.deploy(&[("other", chain(request(), []))]).await;
+    assert!(world.holding_groups(FIRST).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_workflow_that_the_previous_release_has_disabled_starts_at_its_enabling() {
+    let world = World::with(&[("w", chain(telemetry(), [emit(BODY)]))]).await;
+    world.send("dev-1", json!(1));
+    pass(5).await;
+    let manifest = serde_json::to_string(&world.apps.app(APP).unwrap().manifest).unwrap();
+    world.hub.put("workflow-app/app", manifest.replace(r#""enabled":true"#, r#""enabled":false"#));
+    pass(5).await;
+    world.send("dev-1", json!(2));
+    // Another change must not make up a position.
+    world.enable("w", false, None).await;
+    pass(5).await;
+    assert!(world.holding_groups(FIRST).await.is_empty());
+    world.enable("w", true, None).await;
+    world.send("dev-1", json!(3));
+    pass(5).await;
+    assert_eq!(world.emitted(), ["1", "3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_topics_of_a_disabled_workflow_are_still_stored() {
+    let world = World::with(&[("w", chain(hub("mqttMessage", json!({"topic": "a/#"})), []))]).await;
+    world.enable("w", false, None).await;
+    pass(1).await;
+    assert_eq!(world.first_engine().topic_filters().borrow()[..], ["a/#"]);
 }
 
 #[tokio::test(start_paused = true)]

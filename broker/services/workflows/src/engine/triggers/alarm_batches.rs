@@ -17,15 +17,14 @@ use fleetline_workflow::connectors::HubTrigger;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use super::fire;
+use super::start_runs;
 use crate::apps::kind_of_records;
 use crate::engine::commits::Submission;
 use crate::engine::messages::{CollectRequest, CollectedAlarm, EngineError};
 use crate::engine::partition::{Partition, TriggerUpdate, received};
 use crate::engine::resources::Deployed;
-use crate::engine::start::{capacity, start};
+use crate::engine::start::capacity;
 use crate::engine::stored::{pack, unpack};
-use crate::engine::trigger_errors::TriggerError;
 use crate::trigger_state::{Collection, RecordMark};
 
 /// Further alarms are only counted.
@@ -181,12 +180,11 @@ async fn start_if_due(partition: &Arc<Partition>, deployed: Deployed) -> Option<
         let last_records = collection.last_records.clone();
         TriggerUpdate::Collection(Collection { last_records, ..Collection::default() })
     };
-    let discard = || Some(partition.submit_with(Submission::default(), &workflow.id, emptied()));
     let mut triggers = workflow.compiled.triggers.iter().enumerate();
     let Some((index, trigger)) =
         triggers.find(|(_, trigger)| kind_of_records(&trigger.kind) == Some(HubTrigger::Alarm))
     else {
-        return discard();
+        return Some(partition.submit_with(Submission::default(), &workflow.id, emptied()));
     };
     // A time that is far ahead came from a wrong clock, and must not hold the alarms back.
     if partition.now_ms().abs_diff(collection.opened_ms) < trigger.collect_ms().unwrap_or(0) {
@@ -201,15 +199,7 @@ async fn start_if_due(partition: &Arc<Partition>, deployed: Deployed) -> Option<
         bodies = vec![Value::object([("count", count), ("alarms", bodies.into_iter().collect())])];
     }
     let events = bodies.into_iter().map(|body| Value::object([("body", body)])).collect();
-    let started = match fire(partition, deployed, index, events, concurrency).await {
-        Ok(new) => start(partition, new, Submission::default(), Some(emptied())).await,
-        Err(error) => Err(EngineError::Invalid(error)),
-    };
-    if let Err(EngineError::Invalid(error)) = started {
-        partition.report_trigger_error(&workflow.id, TriggerError::new("", partition.now_ms(), &error));
-        return discard();
-    }
-    started.ok()
+    start_runs(partition, (&deployed, index), events, concurrency, || Some(emptied())).await.ok()
 }
 
 #[cfg(test)]

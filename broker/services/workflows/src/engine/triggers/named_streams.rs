@@ -4,7 +4,7 @@
 //! the runs as a caller does, with an idempotency key for each record.
 //!
 //! Invariants:
-//! 1. A checkpoint passes a record only after its runs are stored, or after its trigger's error was counted.
+//! 1. A checkpoint passes a record only after its runs are stored. If its trigger can't be evaluated, that is a failed run.
 //! 2. Each time that a workflow starts over in a stream, it gets a new consumer group and new keys. Only confirmed settings create or
 //!    delete a group.
 //!
@@ -14,10 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_hub::log_limit::LogLimit;
 use fleetline_runtime::cursor::{Checkpoint, Cursor, CursorStore, Start as FirstRecord};
 use fleetline_runtime::leader::{leading_term, supervise_on};
+use fleetline_runtime::losses;
 use fleetline_runtime::page::Page;
+use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_runtime::retry::Retry;
 use fleetline_types::{PartitionId, Term, TimestampMs};
 use fleetline_workflow::Trigger;
@@ -28,6 +29,7 @@ use super::records::Event;
 use crate::apps::{APP_SETTING_PREFIX, Source};
 use crate::engine::handle::Start;
 use crate::engine::messages::EngineError;
+use crate::engine::partition::changed;
 use crate::engine::resources::{Deployed, Resources};
 use crate::engine::stream_progress::Progress;
 
@@ -37,8 +39,6 @@ const READ_WAIT: Duration = Duration::from_secs(5);
 const RETRY: Retry = Retry::backoff(Duration::from_millis(50), Duration::from_secs(5));
 /// How often a missing stream is reported. Health forgets a stall after a minute.
 const REPORT_INTERVAL: Duration = Duration::from_secs(20);
-
-static LOG: LogLimit = LogLimit::new();
 
 /// A workflow that reads a stream.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +59,7 @@ impl Subscription {
             since_ms: workflow.state.start_of(&Source::of_stream(stream)).since_ms,
             stream: stream.to_ascii_lowercase(),
         };
-        streams.filter(|_| workflow.state.enabled).map(subscription).collect()
+        streams.filter(|_| workflow.state.has_positions()).map(subscription).collect()
     }
 
     fn group(&self) -> String {
@@ -86,15 +86,19 @@ pub(in crate::engine) async fn run(resources: &Arc<Resources>) {
     supervise_on(&*resources.cluster, resources.apps.watch(), || wanted(resources), start).await;
 }
 
-/// The workflow, the partition and the consumer group of each reader on this node.
-pub(super) fn readers(resources: &Resources) -> Vec<(String, PartitionId, String)> {
-    let reader = |task| match task {
-        Task::Read(subscription, partition) => {
-            Some((subscription.workflow.clone(), partition, subscription.group()))
-        }
-        _ => None,
-    };
-    wanted(resources).into_keys().filter_map(reader).collect()
+/// The consumer group and the source of a workflow that reads this partition of a named stream.
+pub(super) fn group_in(
+    resources: &Resources,
+    deployed: &Deployed,
+    partition: PartitionId,
+) -> Option<(String, Source)> {
+    let settings = resources.devices.settings();
+    let streams = settings.streams();
+    let stream = streams.iter().find(|stream| stream.partition_ids().any(|other| other == partition))?;
+    let subscription = Subscription::all_of(deployed)
+        .into_iter()
+        .find(|found| found.stream.eq_ignore_ascii_case(&stream.name))?;
+    Some((subscription.group(), Source::of_stream(&stream.name)))
 }
 
 fn wanted(resources: &Resources) -> BTreeMap<Task, Term> {
@@ -103,7 +107,8 @@ fn wanted(resources: &Resources) -> BTreeMap<Task, Term> {
     if resources.cluster.settings_with(APP_SETTING_PREFIX).is_empty() {
         return BTreeMap::new();
     }
-    let mut unread: Vec<Subscription> = resources.enabled().iter().flat_map(Subscription::all_of).collect();
+    let mut unread: Vec<Subscription> =
+        resources.with_positions().iter().flat_map(Subscription::all_of).collect();
     let mut tasks = BTreeMap::new();
     let settings = devices.settings();
     for definition in settings.streams().iter() {
@@ -118,6 +123,8 @@ fn wanted(resources: &Resources) -> BTreeMap<Task, Term> {
             tasks.insert(Task::DeleteUnusedGroups { stream: stream.clone(), partition, used }, term);
         }
     }
+    unread
+        .retain(|reader| resources.known(&reader.workflow).is_some_and(|known| known.workflow.state.enabled));
     for subscription in unread {
         if let Some(term) = leading_term(devices, resources.handle.home_partition(&subscription.workflow)) {
             tasks.insert(Task::ReportMissingStream(subscription), term);
@@ -202,10 +209,11 @@ impl Reader<'_> {
         let hub = cluster.hub();
         loop {
             self.progress.lock().position = Some(cursor.next);
+            self.enabled().await;
             let page = Page::read(&*hub, self.partition, cursor.next, READ_BYTES, READ_WAIT).await?;
             if page.skipped > 0 {
-                self.resources.failures.records_missed(&*hub, workflow, self.partition, page.skipped);
-                self.progress.lock().report.missed += page.skipped;
+                let reader = ReaderId::new(ReaderKind::Workflow, workflow);
+                losses::record(cluster, &reader, self.partition, page.asked..page.first).await?;
             }
             let stream = &self.subscription.stream;
             let events: Vec<Event> =
@@ -224,12 +232,25 @@ impl Reader<'_> {
                         cursor.save().await?;
                     }
                     retry.wait().await;
+                    self.enabled().await;
                 }
             }
             cursor.next = page.next;
             if !cursor.is_saved() {
                 cursor.save().await?;
             }
+        }
+    }
+
+    /// Waits while the workflow is disabled.
+    async fn enabled(&self) {
+        let mut catalog = self.resources.apps.watch();
+        while self
+            .resources
+            .known(&self.subscription.workflow)
+            .is_some_and(|known| !known.workflow.state.enabled)
+        {
+            changed(&mut catalog).await;
         }
     }
 
@@ -241,6 +262,9 @@ impl Reader<'_> {
 
     async fn start_runs(&self, event: &Event) -> Result<(), EngineError> {
         let deployed = self.subscribed(self.resources.known(&self.subscription.workflow))?;
+        if !deployed.workflow.state.enabled {
+            return Err(EngineError::Busy("the workflow is disabled".to_owned()));
+        }
         if !self.resources.apps.is_current(&deployed.app) {
             // The old triggers could pass a record that the new ones want.
             return Err(EngineError::Busy("a change of the app is being loaded".to_owned()));
@@ -280,22 +304,7 @@ impl Reader<'_> {
         if self.subscribed(resources.confirmed(workflow).await?)?.app.version != deployed.app.version {
             return Err(EngineError::Conflict("the workflow has a new version".to_owned()));
         }
-        resources.failures.trigger_failed(workflow);
-        self.progress.lock().report.add_error(event.error(&error));
-        let error = &error[..error.floor_char_boundary(1024)];
-        if let Some(suppressed) = LOG.allow(workflow) {
-            let (stream, partition) = (self.subscription.stream.as_str(), self.partition.index());
-            tracing::warn!(
-                workflow,
-                stream,
-                partition,
-                offset,
-                ?error,
-                suppressed,
-                "a record has started no run, because its trigger failed"
-            );
-        }
-        Ok(())
+        resources.handle.start_failed(start, error).await
     }
 
     fn report(&self, error: &EngineError) {

@@ -21,7 +21,6 @@ use fleetline_workflow::{Trigger, TriggerKind};
 use crate::apps::kind_of_records;
 use crate::calls::stream::trigger_body;
 use crate::engine::resources::{Deployed, Resources};
-use crate::engine::trigger_errors::TriggerError;
 
 /// A workflow's triggers on the partitions of devices and topics.
 pub(super) fn hub_triggers(deployed: &Deployed) -> impl Iterator<Item = &Trigger> {
@@ -31,17 +30,18 @@ pub(super) fn hub_triggers(deployed: &Deployed) -> impl Iterator<Item = &Trigger
     })
 }
 
-/// Whether a workflow is enabled and has a trigger on the partition's records.
+/// Whether a workflow has a position in the partition's records. It may be disabled.
 pub(super) fn reads(deployed: &Deployed, partition: PartitionId) -> bool {
     let mut sources = hub_triggers(deployed).filter_map(|trigger| kind_of_records(&trigger.kind));
     let has_topics = partition.number_of_topics().is_some();
-    deployed.workflow.state.enabled && sources.any(|source| (source == HubTrigger::MqttMessage) == has_topics)
+    deployed.workflow.state.has_positions()
+        && sources.any(|source| (source == HubTrigger::MqttMessage) == has_topics)
 }
 
-/// The topic filters of all enabled MQTT triggers.
+/// The topic filters of all MQTT triggers. The messages for a disabled workflow must be stored too.
 pub(in crate::engine) fn topic_filters(resources: &Resources) -> Vec<String> {
-    let enabled = resources.enabled();
-    let triggers = enabled.iter().flat_map(|deployed| &deployed.workflow.compiled.triggers);
+    let workflows = resources.with_positions();
+    let triggers = workflows.iter().flat_map(|deployed| &deployed.workflow.compiled.triggers);
     let filters = triggers.filter_map(|trigger| match &trigger.kind {
         TriggerKind::Hub { trigger: HubTrigger::MqttMessage, filter, .. } => filter.clone(),
         _ => None,
@@ -88,16 +88,6 @@ impl Event {
     /// The device that the record is from or about.
     pub(super) fn device(&self) -> Option<String> {
         self.message.sender().map(|(device, _)| device)
-    }
-
-    /// An error because of which this record has started no run.
-    pub(super) fn error(&self, message: &str) -> TriggerError {
-        let source = match (self.message.topic(), self.device()) {
-            (Some(topic), _) => format!("topic {topic}"),
-            (None, Some(device)) => format!("device {device}"),
-            (None, None) => format!("partition {}", self.message.partition.index()),
-        };
-        TriggerError::new(&source, self.message.enqueued.0, message)
     }
 
     /// The outputs for a trigger of `workflow`, or `None` if the trigger doesn't get this record.

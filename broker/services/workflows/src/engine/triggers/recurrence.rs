@@ -14,25 +14,24 @@ use fleetline_workflow::{Concurrency, Trigger, TriggerKind};
 use futures::future::join_all;
 use tokio::time::sleep;
 
-use super::fire;
+use super::start_runs;
 use crate::engine::commits::Submission;
-use crate::engine::messages::EngineError;
 use crate::engine::partition::{Partition, TriggerUpdate, WorkflowState, changed, received};
 use crate::engine::planted_bugs::Bug;
 use crate::engine::resources::{Deployed, Resources};
 use crate::engine::run::CLOCK_CHECK_INTERVAL;
-use crate::engine::start::{capacity, start};
-use crate::engine::trigger_errors::TriggerError;
+use crate::engine::start::capacity;
 
 /// A stored tick that is further ahead than this came from a wrong clock, and must not silence the trigger.
 const TICK_AHEAD_MS_MAX: i64 = 3_600_000;
 
-/// Whether a workflow's ticks belong to the partition.
+/// Whether a workflow is enabled, and its ticks belong to the partition.
 pub(super) fn is_scheduled(resources: &Resources, deployed: &Deployed, partition: PartitionId) -> bool {
     let has_schedule = |trigger: &Trigger| {
         matches!(trigger.kind, TriggerKind::Recurrence(_) | TriggerKind::SlidingWindow { .. })
     };
-    deployed.workflow.compiled.triggers.iter().any(has_schedule)
+    deployed.workflow.state.enabled
+        && deployed.workflow.compiled.triggers.iter().any(has_schedule)
         && resources.handle.home_partition(&deployed.workflow.id) == partition
 }
 
@@ -60,7 +59,7 @@ pub(in crate::engine) async fn run(partition: Arc<Partition>) {
     loop {
         resources.unpaused().await;
         catalog.mark_unchanged();
-        let mut scheduled = resources.enabled();
+        let mut scheduled = resources.with_positions();
         scheduled.retain(|deployed| is_scheduled(resources, deployed, partition.id));
         loop {
             ended.mark_unchanged();
@@ -126,18 +125,9 @@ async fn check(partition: &Arc<Partition>, deployed: &Deployed, index: usize) ->
         return Next::AfterARunEnds(i64::MAX);
     }
     let is_apart = Bug::TickStartsTwoRuns.is_planted();
-    let started = match fire(partition, deployed.clone(), index, vec![tick.outputs], concurrency).await {
-        Ok(new) => {
-            start(partition, new, Submission::default(), (!is_apart).then(|| update(tick.at_ms))).await
-        }
-        Err(error) => Err(EngineError::Invalid(error)),
-    };
-    match started {
+    let stored_tick = || (!is_apart).then(|| update(tick.at_ms));
+    match start_runs(partition, (deployed, index), vec![tick.outputs], concurrency, stored_tick).await {
         Ok(receipt) => received(receipt).await,
-        Err(EngineError::Invalid(error)) => {
-            partition.report_trigger_error(&workflow.id, TriggerError::new("", partition.now_ms(), &error));
-            store(tick.at_ms).await;
-        }
         Err(_) => return Next::AfterARunEnds(i64::MAX),
     }
     if is_apart {

@@ -2,24 +2,27 @@
 //!
 //! Invariants: each workflow has its own checkpoint, which passes a record in the entry that starts the record's runs.
 //! With `collectFor`, it passes a record after its alarm is stored in the workflow's collection.
-//! A record that starts nothing costs no write. A workflow at a limit falls behind without delaying the others.
+//! A record that starts nothing costs no write. A workflow that is disabled or at a limit falls behind without
+//! delaying the others. A record whose trigger can't be evaluated starts a failed run.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_hub::stream::ReadFrom;
+use fleetline_expression::Value;
 use fleetline_runs::CursorMove;
 use fleetline_runtime::cursor::{Checkpoint, CursorStore, Start};
+use fleetline_runtime::losses;
 use fleetline_runtime::page::Page;
+use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_types::{Gaps, Offset, TimestampMs};
-use fleetline_workflow::{Concurrency, Firing, Host, TriggerKind};
+use fleetline_workflow::{Concurrency, Firing, Host, TriggerKind, TriggerResult};
 use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::alarm_batches;
 use super::records::{Event, hub_triggers, reads};
+use super::{alarm_batches, fire};
 use crate::apps::Source;
 use crate::engine::commits::{Background, Submission};
 use crate::engine::compute::isolated;
@@ -28,7 +31,7 @@ use crate::engine::messages::{CollectedAlarm, EngineError};
 use crate::engine::partition::{Partition, TriggerUpdate, changed, received};
 use crate::engine::planted_bugs::Bug;
 use crate::engine::resources::Deployed;
-use crate::engine::start::{NewRuns, Origin, admit, capacity, take_first_turns};
+use crate::engine::start::{NewRuns, Origin, admit, capacity, start, take_first_turns};
 use crate::trigger_state::RecordMark;
 
 const READ_BYTES: u64 = 64 << 10;
@@ -51,7 +54,6 @@ pub(in crate::engine) async fn run(partition: Arc<Partition>) {
     let mut subscribers = Subscribers::new();
     let mut reconcile_at = Some(Instant::now());
     let mut last_read = None;
-    let mut start_checked_at = Instant::now();
     loop {
         if reconcile_at.is_some_and(|at| at <= Instant::now()) {
             catalog.mark_unchanged();
@@ -71,16 +73,6 @@ pub(in crate::engine) async fn run(partition: Arc<Partition>) {
             } else {
                 is_blocked = true;
             }
-        }
-        // A workflow at a limit reads nothing, so no page tells it what retention has deleted.
-        if is_blocked && start_checked_at.elapsed() >= IDLE_READ_TIMEOUT {
-            if let Ok(first) = hub.resolve(partition.id, ReadFrom::Earliest).await
-                && let Ok(gaps) = hub.gaps(partition.id, first).await
-            {
-                subscribers.values_mut().for_each(|subscriber| subscriber.skip_gap(&partition, first, &gaps));
-            }
-            start_checked_at = Instant::now();
-            continue;
         }
         // Workflows at different positions take turns, from the newest position to the oldest.
         let from =
@@ -121,17 +113,24 @@ async fn distribute(partition: &Arc<Partition>, subscribers: &mut Subscribers, p
     let Some(workflow) = readers.first().map(|reader| reader.workflow.clone()) else { return };
     let decode = move || page.records().filter_map(|record| Event::new(page.partition, record)).collect();
     let events: Arc<[Event]> = partition.resources.compute.run(&workflow, decode).await;
+    let (events, gaps) = (&events, &gaps);
     let mut processing = Vec::new();
     for reader in &mut readers {
-        reader.skip_gap(partition, first, &gaps);
-        processing.push(reader.process(partition, &events, next));
+        processing.push(async move {
+            if reader.skip_gap(partition, first, gaps).await {
+                reader.process(partition, events, next).await;
+            } else {
+                sleep(SAVE_INTERVAL).await;
+            }
+        });
     }
     join_all(processing).await;
 }
 
 /// Makes the subscribers and the checkpoints match the catalog. Returns `false` if that must be tried again.
 async fn reconcile(partition: &Partition, subscribers: &mut Subscribers) -> bool {
-    let wanted = partition.resources.enabled().into_iter().filter(|deployed| reads(deployed, partition.id));
+    let wanted =
+        partition.resources.with_positions().into_iter().filter(|deployed| reads(deployed, partition.id));
     let mut workflows: BTreeMap<_, _> =
         wanted.map(|deployed| (deployed.workflow.id.clone(), Some(deployed))).collect();
     for (name, state) in &partition.state.lock().workflows {
@@ -262,6 +261,13 @@ struct Match {
     others: Vec<Firing>,
 }
 
+impl Match {
+    /// Whether it has only failed runs.
+    fn has_failed(&self) -> bool {
+        self.keyed.is_empty() && self.others.iter().all(|firing| firing.result != TriggerResult::Fired)
+    }
+}
+
 impl Subscriber {
     /// Records wait in the stream, so no runs need to be queued.
     fn concurrency(&self) -> Option<Concurrency> {
@@ -273,11 +279,14 @@ impl Subscriber {
     /// How many records with runs it can take at once. It is 0 while a change of the app is being loaded, because the old
     /// triggers could pass records that the new ones want.
     fn capacity(&self, partition: &Partition) -> u64 {
-        if !partition.resources.apps.is_current(&self.deployed.app) || self.hand_over.is_some() {
+        let is_current = partition.resources.apps.is_current(&self.deployed.app);
+        if !self.deployed.workflow.state.enabled || !is_current || self.hand_over.is_some() {
             return 0;
         }
         if self.collects() {
-            return ALARMS_AT_ONCE;
+            // Only a failed trigger starts a run here.
+            return capacity(partition, &mut partition.state.lock(), &self.workflow, None)
+                .map_or(0, |_| ALARMS_AT_ONCE);
         }
         let free = capacity(partition, &mut partition.state.lock(), &self.workflow, self.concurrency());
         free.unwrap_or(0).min(MATCHES_AT_ONCE)
@@ -329,15 +338,22 @@ impl Subscriber {
         }
     }
 
-    /// Counts the records before `first`, which are deleted or lost.
-    fn skip_gap(&mut self, partition: &Partition, first: Offset, gaps: &Gaps) {
-        let missed = gaps.count(self.next..first);
-        if missed > 0 {
-            partition.state.lock().workflow(&self.workflow).report.missed += missed;
-            let hub = partition.resources.cluster.hub();
-            partition.resources.failures.records_missed(&*hub, &self.workflow, partition.id, missed);
-            self.next = first;
+    /// Passes the records before `first`, which are deleted or lost, once that loss is stored. Returns whether it can go on.
+    async fn skip_gap(&mut self, partition: &Partition, first: Offset, gaps: &Gaps) -> bool {
+        if gaps.count(self.next..first) == 0 {
+            return true;
         }
+        let reader = ReaderId::new(ReaderKind::Workflow, &self.workflow);
+        let stored =
+            losses::record(&*partition.resources.cluster, &reader, partition.id, self.next..first).await;
+        match &stored {
+            Ok(()) => self.next = first,
+            Err(error) => {
+                let cause = format_args!("the loss of its records can't be stored: {error}");
+                partition.resources.failures.stalls.failed(&*self.workflow, cause);
+            }
+        }
+        stored.is_ok()
     }
 
     /// Processes the records up to `end`, or until the workflow reaches a limit.
@@ -350,9 +366,16 @@ impl Subscriber {
             let first = events.partition_point(|event| event.message.offset < self.next);
             let (shared, deployed, page) = (partition.clone(), self.deployed.clone(), events.clone());
             let job = move || evaluate(&shared, &deployed, &page[first..], limit);
-            let (matches, rest) = partition.resources.compute.run(&self.workflow, job).await;
-            if self.collects() && !matches.is_empty() {
-                return self.begin_hand_over(partition, matches, rest.unwrap_or(end));
+            let (mut matches, mut rest) = partition.resources.compute.run(&self.workflow, job).await;
+            if let Some(has_failed) = matches.first().filter(|_| self.collects()).map(Match::has_failed) {
+                // Alarms and failed runs move the checkpoint in different ways, so they take turns.
+                if let Some(change) = matches.iter().position(|other| other.has_failed() != has_failed) {
+                    rest = Some(matches[change].offset);
+                    matches.truncate(change);
+                }
+                if !has_failed {
+                    return self.begin_hand_over(partition, matches, rest.unwrap_or(end));
+                }
             }
             let refused = self.start_runs(partition, events, matches).await;
             self.next = refused.or(rest).unwrap_or(end);
@@ -370,7 +393,10 @@ impl Subscriber {
         let mut seen_keys = BTreeSet::new();
         let mut admitted = VecDeque::new();
         let mut refused = None;
-        for Match { offset, enqueued, mut origin, keyed: mut firings, others } in matches {
+        for found in matches {
+            // A failed run ends at once, so it waits for no other run.
+            let concurrency = self.concurrency().filter(|_| !found.has_failed());
+            let Match { offset, enqueued, mut origin, keyed: mut firings, others } = found;
             if !origin.key.is_empty()
                 && (!seen_keys.insert(origin.key.clone())
                     || self.arrived_during_run(partition, &origin.key, enqueued).await)
@@ -383,8 +409,8 @@ impl Subscriber {
                 continue;
             }
             // Behind a limit, records are read after the run has ended, so even a stateless run must leave its end.
-            origin.detail.keeps_key = self.concurrency().is_some();
-            let mut new = NewRuns::new(self.workflow.clone(), self.concurrency());
+            origin.detail.keeps_key = concurrency.is_some();
+            let mut new = NewRuns::new(self.workflow.clone(), concurrency);
             new.add_firings(partition, &self.deployed, &origin, firings);
             let Ok(admission) = admit(partition, new, Submission::default()) else {
                 refused = Some(offset);
@@ -399,23 +425,46 @@ impl Subscriber {
                     received(partition.submit(self.move_to(next))).await;
                     self.mark_saved(next);
                 }
-                match turns.submit(partition, &self.workflow, self.move_to(next).cursor, None) {
-                    Ok(receipt) => {
-                        self.mark_saved(next);
-                        last_receipt = Some(receipt);
-                    }
-                    Err(error) => {
-                        if let Some(event) = events.iter().rfind(|event| event.message.offset < next) {
-                            partition.report_trigger_error(&self.workflow, event.error(&error));
-                        }
-                    }
-                }
+                last_receipt =
+                    Some(match turns.submit(partition, &self.workflow, self.move_to(next).cursor, None) {
+                        Ok(receipt) => receipt,
+                        Err(error) => self.start_failed_run(partition, events, next, &error).await,
+                    });
+                self.mark_saved(next);
             }
         }
         if let Some(receipt) = last_receipt {
             received(receipt).await;
         }
         refused
+    }
+
+    /// Keeps the record before `next`, whose runs don't fit into one entry. Returns the receipt.
+    async fn start_failed_run(
+        &self,
+        partition: &Arc<Partition>,
+        events: &[Event],
+        next: Offset,
+        error: &str,
+    ) -> oneshot::Receiver<()> {
+        let host = partition.resources.devices.settings().host_name.clone();
+        let event = events.iter().rfind(|event| event.message.offset < next);
+        let firings: Vec<Firing> = hub_triggers(&self.deployed)
+            .filter_map(|trigger| {
+                Some(trigger.failed(event?.outputs(&trigger.kind, &self.workflow, &host)?, error))
+            })
+            .take(1)
+            .collect();
+        let origin =
+            Origin { device: event.and_then(Event::device).unwrap_or_default(), ..Origin::default() };
+        loop {
+            let mut new = NewRuns::new(self.workflow.clone(), None);
+            new.add_firings(partition, &self.deployed, &origin, firings.clone());
+            if let Ok(receipt) = start(partition, new, self.move_to(next), None).await {
+                return receipt;
+            }
+            sleep(SAVE_INTERVAL).await;
+        }
     }
 
     /// Whether the key's newest run is live, or has ended after a record was stored.
@@ -450,22 +499,22 @@ fn evaluate(
             others: Vec::new(),
         };
         for trigger in &triggers {
-            let fired = isolated(|| match event.outputs(&trigger.kind, &workflow.id, &settings.host_name) {
-                Some(outputs) => trigger.fire(&workflow.compiled.plan, outputs, &mut host),
-                None => Ok(Vec::new()),
-            });
-            match fired {
-                Ok(firings) if firings.is_empty() => {}
-                Ok(firings) => {
-                    runs += firings.len();
-                    if matches!(trigger.kind, TriggerKind::Hub { one_run_per_device: true, .. }) {
-                        found.origin.key = format!("device:{}", String::from_utf8_lossy(event.message.key()));
-                        found.keyed.extend(firings);
-                    } else {
-                        found.others.extend(firings);
-                    }
+            let outputs = isolated(|| Ok(event.outputs(&trigger.kind, &workflow.id, &settings.host_name)));
+            let firings = match outputs {
+                Ok(Some(outputs)) => fire(deployed, trigger, outputs, &mut host),
+                Ok(None) => continue,
+                Err(error) => vec![trigger.failed(Value::Null, &error)],
+            };
+            runs += firings.len();
+            let is_keyed = matches!(trigger.kind, TriggerKind::Hub { one_run_per_device: true, .. });
+            for firing in firings {
+                // A failed trigger must not keep the device's next record from starting a run.
+                if is_keyed && firing.result == TriggerResult::Fired {
+                    found.origin.key = format!("device:{}", String::from_utf8_lossy(event.message.key()));
+                    found.keyed.push(firing);
+                } else {
+                    found.others.push(firing);
                 }
-                Err(error) => partition.report_trigger_error(&workflow.id, event.error(&error)),
             }
         }
         if !found.keyed.is_empty() || !found.others.is_empty() {
