@@ -116,11 +116,6 @@ impl Principal {
         sources.flat_map(|source| source.policy.devices.iter().cloned()).collect()
     }
 
-    /// Whether no policy or role of the caller covers an action name.
-    pub fn is_excluded_from(&self, name: &str) -> bool {
-        !self.sources().any(|source| !source.policy.rights.is_empty() && source.policy.covers_action(name))
-    }
-
     /// Whether one of the caller's policies is restricted to streams.
     pub fn has_streams(&self) -> bool {
         self.sources().any(|source| !source.policy.streams.is_empty())

@@ -106,6 +106,37 @@ async fn dead_letters_show_values_of_twins_only_with_the_action() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_messages_of_topics_need_the_action_to_listen() {
+    let mock = Mock::new(Limits::default());
+    mock.fail_on("", Failure::refused("it quotes hunter2"));
+    let world = world_with(&mock, 1, 1);
+    world.hub.set(|settings| {
+        let mut policy = settings.policies["service"].clone();
+        policy.actions = ["routes/read", "events/read", "twins/read"].map(String::from).into();
+        settings.policies.insert("viewer".to_owned(), policy);
+    });
+    world.configure(routing(json!({ "source": "Topics", "filter": "#" })));
+    let message = Outgoing { topic: "staff/hunter2", payload: b"hunter2", ..Outgoing::default() };
+    let now = TimestampMs(world.cluster(1).devices().now_ms());
+    world.hub.store(PartitionId::of_topics(0), message.batch(now).unwrap()).unwrap();
+    until(async || parked(&world).await.len() == 1).await;
+    for (method, target, status_of_viewer) in [
+        ("GET", "/routing/status", 200),
+        ("GET", "/routing/endpoints/out/dead-letters", 200),
+        ("POST", "/routing/test", 401),
+    ] {
+        let (_, shown) = world.request_as("service", 1, method, target, json!({})).await;
+        assert!(shown.to_string().contains("hunter2"), "{target}: {shown}");
+        let (status, shown) = world.request_as("viewer", 1, method, target, json!({})).await;
+        let text = shown.to_string();
+        assert!(
+            status == status_of_viewer && text.contains("mqtt/listen") && !text.contains("hunter2"),
+            "{target}: {text}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn routes_are_tested_on_stored_messages() {
     let mock = Mock::new(Limits::default());
     let world = world_with(&mock, 1, 1);
