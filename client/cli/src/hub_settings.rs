@@ -184,7 +184,7 @@ async fn execute(
         EndSessions => {
             // Sessions and cached keys are bound to the setting's version.
             let stored = read(rest, &OIDC).await?;
-            Channel::Https.store(rest, &OIDC, &stored, false).await?;
+            Channel::Https.store(rest, &OIDC, &stored).await?;
             out("all OIDC sessions and console links have ended".to_owned());
         }
         Top => out(top_senders(rest, format).await?),

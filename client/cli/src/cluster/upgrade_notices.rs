@@ -9,7 +9,7 @@ use fleetline_health::{ACCESS_CONVERTED, Finding, access_converted};
 use fleetline_saved::escape;
 use fleetline_settings::migration;
 
-use crate::hub::Hub;
+use crate::hub::HubArgs;
 use crate::rest::Rest;
 use crate::{CliError, ContextArgs, hub_settings};
 
@@ -43,7 +43,7 @@ async fn of_node(admin: &Admin, node: NodeId) -> Result<Vec<Finding>, CliError> 
 }
 
 async fn of_settings(context: &ContextArgs) -> Result<Vec<Finding>, CliError> {
-    let hub = Hub::of_context(context);
+    let hub = HubArgs::of_context(context);
     let mut rest =
         Rest::new(hub.ok_or_else(|| CliError::Failed("the context has no HTTPS port".to_owned()))?);
     let mut found = Vec::new();
