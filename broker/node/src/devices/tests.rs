@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use fleetline_cluster::ControlCommand;
 use fleetline_devices::{
     Ask, Bulk, BulkItem, CommandRow, Commit, Connect, DeviceCommand, DeviceKey, Op, OpenSession, SendCommand,
 };
