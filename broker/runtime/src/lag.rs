@@ -1,17 +1,15 @@
-//! Measures how far a reader is behind in a partition, and whether retention will soon delete its records.
+//! Measures how far a reader is behind in a partition.
 //!
 //! A lag is measured from the reader's position and the partition, never from what the reader has seen last. So it also grows
-//! while the reader is blocked or doesn't run. [`LagWatch`] measures a service's readers regularly, for its health issues.
+//! while the reader is blocked or doesn't run. [`LagWatch`] measures a service's readers regularly.
 //!
 //! Cost: nothing is read from the log for a reader that has caught up. Otherwise one batch is read, for its time.
 
 mod watch;
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{Hub, HubError};
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{Gaps, Offset, PartitionId, TimestampMs};
@@ -87,41 +85,6 @@ impl std::iter::Sum for Lag {
             deleted: sum.deleted + lag.deleted,
             oldest: sum.oldest.into_iter().chain(lag.oldest).min(),
         })
-    }
-}
-
-/// The retention of all partitions at one time.
-pub struct Retention {
-    hub: Arc<dyn Hub>,
-    streams: Arc<StreamCatalog>,
-    /// The hub's limits in milliseconds and bytes.
-    default: (u64, u64),
-    now_ms: u64,
-}
-
-impl Retention {
-    /// The retention as this node knows it now.
-    pub fn of(cluster: &dyn Cluster) -> Retention {
-        let hub = cluster.hub();
-        let default = hub.metadata().retention.unwrap_or((u64::MAX, u64::MAX));
-        Retention { streams: hub.streams(), default, now_ms: cluster.devices().now_ms(), hub }
-    }
-
-    /// Whether the waiting records take up more than half of the partition's retention time or size. Their size is estimated
-    /// from the average record.
-    ///
-    /// # Errors
-    /// The partition's leader doesn't answer.
-    pub async fn threatens(&self, partition: PartitionId, lag: &Lag) -> Result<bool, HubError> {
-        let own = self.streams.of_partition(partition).map(|stream| stream.retention).unwrap_or_default();
-        let Some(age_ms) = lag.age_ms(self.now_ms).filter(|_| !own.keep_all) else { return Ok(false) };
-        if age_ms > own.time_ms.unwrap_or(self.default.0) / 2 {
-            return Ok(true);
-        }
-        let info = self.hub.partition_info(partition).await?;
-        let retained = self.hub.count_records(partition, info.start..info.high_watermark).await?.max(1);
-        let bytes = u128::from(info.bytes) * u128::from(lag.waiting) / u128::from(retained);
-        Ok(bytes > u128::from(own.bytes.unwrap_or(self.default.1) / 2))
     }
 }
 

@@ -127,6 +127,9 @@ def registry(api: Api) -> None:
     assert stranger.open()[0] != 0, "a wrong key is refused"
     until("the refusal", lambda: api.call("GET /hub/refusals/{device}", 200, "bulk").body)
     api.call("GET /hub/loudest", 200)
+    equal(api.call("GET /hub/losses", 200).body["losses"], [], "the losses")
+    equal(api.call("POST /hub/losses/ack", 200, body={"reader": "*"}).body["losses"], [], "the acknowledged losses")
+    api.call("POST /hub/losses/ack", 404, body={"reader": "endpoint:none"})
     assert api.call("GET /hub/audit", 200, query={"limit": 50}).body["entries"], "the changes are audited"
 
 

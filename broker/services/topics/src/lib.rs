@@ -46,6 +46,7 @@ mod limits;
 mod partition_creation;
 mod positions;
 mod qos0;
+mod readers;
 mod retained;
 mod rpc;
 mod service;

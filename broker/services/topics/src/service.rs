@@ -17,6 +17,7 @@ use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::Service;
 use fleetline_runtime::health::{Finding, Outages, logins_deferred};
+use fleetline_runtime::readers::Readers;
 use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_topics::message::{ONCE, Outgoing};
@@ -45,6 +46,7 @@ use crate::partition_creation::Creation;
 use crate::qos0::fast_path::PendingWakeups;
 use crate::qos0::forwarding::FORWARD;
 use crate::qos0::stored_filters::StoredFilters;
+use crate::readers::{BridgeReaders, TopicStreamsReader};
 use crate::sessions::fencing;
 use crate::sessions::fencing::{REQUEST_SWEEP, SESSION_OWNERS};
 use crate::sessions::lost_nodes::{CLOSED_CONNECTIONS, INCARNATION};
@@ -467,6 +469,11 @@ impl Service for Topics {
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {
         Some(self)
+    }
+
+    fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
+        let bridges = BridgeReaders { devices: self.devices.clone(), owners: self.bridge_owners() };
+        vec![Arc::new(bridges), Arc::new(TopicStreamsReader(self.devices.clone()))]
     }
 
     fn health_issues(&self) -> Vec<Finding> {

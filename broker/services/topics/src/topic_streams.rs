@@ -18,14 +18,17 @@ use fleetline_batch::limits::PROPERTIES_MAX;
 use fleetline_batch::{BatchBuilder, PushError, RecordRef};
 use fleetline_devices::endpoints;
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::record_origin::{EVENT_HUB_PROPERTY, TOPICS_SOURCE};
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_runtime::cursor::{Cursor, DocumentCursor, Start};
+use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::follower::{Follower, Handler};
 use fleetline_runtime::leader::{leading_term, supervise, wait_for};
 use fleetline_runtime::page::Page;
+use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_runtime::{Codec, Table};
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
@@ -123,6 +126,15 @@ fn cursor_store(cluster: &dyn Cluster, partition: PartitionId) -> DocumentCursor
     DocumentCursor::new(cluster.devices(), CURSORS, partition, "", CursorRow::of_new_forwarder(partition))
 }
 
+/// The stored position in a partition. No quorum confirms it.
+pub(crate) async fn unconfirmed_position(
+    devices: &dyn DeviceHub,
+    partition: PartitionId,
+) -> Result<Option<Offset>, HubError> {
+    let found = CURSORS.get_unconfirmed(devices, partition, "").await.map_err(hub_error)?;
+    Ok(found.value.map(|row| Offset(row.next)))
+}
+
 async fn store_cursor(
     cluster: Arc<dyn Cluster>,
     partition: PartitionId,
@@ -198,6 +210,10 @@ impl Handler for StreamForwarder {
 
     fn save_limit(&self) -> Option<Offset> {
         self.unconfirmed_from
+    }
+
+    fn reader(&self) -> Option<ReaderId> {
+        Some(ReaderId::new(ReaderKind::TopicStreams, ""))
     }
 
     fn on_gap(&mut self, _records: u64) {

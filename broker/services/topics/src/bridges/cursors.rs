@@ -194,6 +194,15 @@ pub(super) async fn stored_position(
     Ok(found.value.map(|row| Offset(row.next)))
 }
 
+/// The stored position of each bridge that has a cursor in a partition. No quorum confirms them.
+pub(crate) async fn unconfirmed_positions(
+    devices: &dyn DeviceHub,
+    partition: PartitionId,
+) -> Result<Vec<(String, Offset)>, HubError> {
+    let cursors = CURSORS.scan(devices, partition, "").unconfirmed().all().await.map_err(hub_error)?;
+    Ok(cursors.into_iter().map(|cursor| (cursor.key, Offset(cursor.value.next))).collect())
+}
+
 /// Deletes a partition's cursors of bridges that were removed, or whose filters don't reach it. A later filter starts afresh.
 pub(crate) async fn delete_unused_cursors(
     devices: &dyn DeviceHub,

@@ -1,0 +1,113 @@
+//! Bridges and `topic-streams` as readers of partitions, for which retention by time waits.
+//!
+//! Without a cursor, both start at about the current time, so they hold nothing.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use fleetline_delivery::owners::OwnerKind;
+use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::stream::HubError;
+use fleetline_runtime::cursor::Start;
+use fleetline_runtime::readers::{Reader, ReaderKind, Readers};
+use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
+use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
+use fleetline_types::PartitionId;
+
+use crate::bridges::cursors::unconfirmed_positions;
+use crate::topic_streams;
+
+fn unreadable(setting: &str) -> HubError {
+    HubError::Internal(format!("the setting {setting} can't be parsed"))
+}
+
+pub(crate) struct BridgeReaders {
+    pub(crate) devices: Arc<dyn DeviceHub>,
+    pub(crate) owners: Arc<OwnerKind>,
+}
+
+#[async_trait]
+impl Readers for BridgeReaders {
+    fn kind(&self) -> ReaderKind {
+        ReaderKind::Bridge
+    }
+
+    /// The cursor of a partition that a bridge's filters no longer reach counts until it is deleted.
+    async fn of_partition(&self, partition: PartitionId) -> Result<Vec<Reader>, HubError> {
+        let settings = self.devices.settings();
+        let bridges = settings.try_get(&MQTT_BRIDGES).ok_or_else(|| unreadable(MQTT_BRIDGES.name))?;
+        if bridges.is_empty() || partition.stream_number().is_some() {
+            return Ok(Vec::new());
+        }
+        // The cursors are read first, because a backlog is stored before its cursor moves.
+        let mut positions = unconfirmed_positions(&*self.devices, partition).await?;
+        positions.retain(|(name, _)| bridges.get(name).is_some_and(|bridge| !bridge.to.is_empty()));
+        let backlogs = self.owners.first_waiting(partition).await?;
+        let readers = positions.into_iter().map(|(name, next)| Reader {
+            stored: Some(next),
+            earlier: backlogs.get(&name).copied(),
+            ..Reader::new(name.as_str(), Start::Latest)
+        });
+        Ok(readers.collect())
+    }
+}
+
+pub(crate) struct TopicStreamsReader(pub(crate) Arc<dyn DeviceHub>);
+
+#[async_trait]
+impl Readers for TopicStreamsReader {
+    fn kind(&self) -> ReaderKind {
+        ReaderKind::TopicStreams
+    }
+
+    async fn of_partition(&self, partition: PartitionId) -> Result<Vec<Reader>, HubError> {
+        if partition.number_of_topics().is_none() {
+            return Ok(Vec::new());
+        }
+        let settings = self.0.settings();
+        if settings.try_get(&TOPIC_STREAMS).ok_or_else(|| unreadable(TOPIC_STREAMS.name))?.is_empty() {
+            return Ok(Vec::new());
+        }
+        let stored = topic_streams::unconfirmed_position(&*self.0, partition).await?;
+        Ok(vec![Reader { stored, ..Reader::new("", Start::Latest) }])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_hub::memory::{MemoryHub, MemoryOptions};
+    use fleetline_runtime::{Codec, Table};
+    use fleetline_types::Offset;
+
+    use super::*;
+    use crate::bridges::context::bridge_owners;
+    use crate::bridges::cursors::CURSOR;
+    use crate::positions::CursorRow;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_cursors_and_backlogs_of_existing_readers_count() {
+        let hub = MemoryHub::new(MemoryOptions { topics: 1, ..MemoryOptions::default() });
+        let (node, partition) = (hub.node(1), PartitionId::of_topics(0));
+        let row = CursorRow { next: 7, ..CursorRow::default() };
+        for (prefix, key) in [(CURSOR, "cloud"), (CURSOR, "removed"), (topic_streams::CURSOR, "")] {
+            Table::new(prefix, Codec::protobuf()).upsert(&*node, partition, key, &row).await.unwrap();
+        }
+        let backlog = r#"{"sender":"a/b","offset":3,"index":0,"end":5,"messages":2}"#.to_owned();
+        let backlogs = Table::new("route/backlog/", Codec::TEXT);
+        backlogs.upsert(&*node, partition, "bridge:cloud/a", &backlog).await.unwrap();
+        let bridges = BridgeReaders { devices: node.clone(), owners: bridge_owners(node.clone()) };
+        let streams = TopicStreamsReader(node);
+        assert!(bridges.of_partition(partition).await.unwrap().is_empty());
+        assert!(streams.of_partition(partition).await.unwrap().is_empty());
+
+        hub.put(
+            MQTT_BRIDGES.name,
+            r##"{"cloud": {"address": "mqtt://broker.example", "to": [{"filter": "#"}]}}"##,
+        );
+        hub.put(TOPIC_STREAMS.name, r##"{"plant": ["#"]}"##);
+        let at_seven = |name: &str| Reader { stored: Some(Offset(7)), ..Reader::new(name, Start::Latest) };
+        let cloud = Reader { earlier: Some(Offset(3)), ..at_seven("cloud") };
+        assert_eq!(bridges.of_partition(partition).await.unwrap(), [cloud]);
+        assert_eq!(streams.of_partition(partition).await.unwrap(), [at_seven("")]);
+    }
+}
