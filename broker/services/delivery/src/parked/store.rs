@@ -112,6 +112,7 @@ pub(crate) struct Parking {
     pub(super) replayed: Mutex<Replayed>,
     /// Whether a document without its output has been read or written.
     pub(crate) lacks_outputs: AtomicBool,
+    was_full: AtomicBool,
     /// Keeps the writes of backlogs in order.
     saving: tokio::sync::Mutex<()>,
     /// It is locked before `writers`.
@@ -143,6 +144,7 @@ impl Parking {
             chores: Notify::new(),
             replayed: Mutex::default(),
             lacks_outputs: AtomicBool::new(false),
+            was_full: AtomicBool::new(false),
             changed: Notify::new(),
             room: Notify::new(),
             slow_calls: SlowCalls::default(),
@@ -251,9 +253,17 @@ impl Parking {
         self.report();
     }
 
+    /// If a full budget has room again, the waiting senders continue at once.
     fn update_budget(&self) {
         let budget = budget(&*self.cluster, self.progress.partition);
-        self.index.lock().budget = budget;
+        let mut index = self.index.lock();
+        index.budget = budget;
+        let has_room = index.has_room_for_dead();
+        if self.was_full.swap(!has_room, Ordering::Relaxed) && has_room {
+            index.end_pauses();
+            self.changed.notify_one();
+            self.room.notify_one();
+        }
     }
 
     fn slot<O>(&self, parked: &Parked<O>, bytes: usize) -> Slot {
