@@ -81,7 +81,7 @@ impl Service for Functions {
     }
 
     fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
-        vec![Arc::new(FunctionReaders { core: self.core.clone(), apps: self.apps.clone() })]
+        vec![Arc::new(FunctionReaders::new(self.core.clone(), self.store.clone(), self.apps.clone()))]
     }
 
     fn http_routes(self: Arc<Self>) -> Option<Arc<dyn HttpMount>> {

@@ -87,9 +87,11 @@ async fn a_disabled_function_has_a_lag_and_is_a_reader_whose_loss_is_stored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_has_not_loaded_an_app_does_not_know_its_readers() {
+async fn a_node_that_does_not_host_an_app_knows_its_readers() {
     let (mut rig, partitions) = deployed().await;
     rig.stop_hosting(2);
     rig.services[0].set_enabled("app", "f", false).await.unwrap();
-    assert!(rig.services[1].clone().readers()[0].of_partition(partitions[0]).await.is_err());
+    let readers = rig.services[1].clone().readers().remove(0);
+    assert_eq!(readers.of_partition(partitions[0]).await.unwrap()[0].name, "app/f");
+    assert_eq!(readers.of_partition(PartitionId(0)).await.unwrap(), []);
 }
