@@ -143,14 +143,6 @@ impl ParkedMessages {
         self.0.senders_with_deletions().await
     }
 
-    /// Stores dead letters, even beyond the budget.
-    ///
-    /// # Errors
-    /// When the partition doesn't store them. Repeating the call is harmless.
-    pub async fn add_dead_letters(&self, outputs: &[Output], reason: &str) -> Result<(), HubError> {
-        self.0.park_all(outputs, reason).await
-    }
-
     /// Stores dead letters for an owner that delivers by itself. Returns false, and stores nothing, if the budget is full.
     ///
     /// # Errors
