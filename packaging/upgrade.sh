@@ -77,6 +77,8 @@ upgrade_from() {
   jepsen/interop/setup.sh test
   target/interop/venv/bin/python jepsen/interop/upgrade.py "$method" "$1" "$binary" "${CARGO_TARGET_DIR:-target}/debug/fleetline"
   if [ "$method" != rolling ]; then return; fi
+  echo "== policies, IP rules, CAs, OIDC groups and a hub file in an upgrade from $1"
+  target/interop/venv/bin/python jepsen/interop/upgrade_access.py "$1" "$binary" "${CARGO_TARGET_DIR:-target}/debug/fleetline"
   echo "== the waiting senders of a mixed fleet in an upgrade from $1"
   .ci/setup.sh '/usr/lib/postgresql/*/bin/initdb:postgresql'
   .ci/cargo build --quiet -p fleetline-jepsen --bins

@@ -19,8 +19,8 @@ export MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}"
 # websocket-client is what azure-eventhub needs for WebSocket and doesn't ask for, as ws (Node) for @azure/event-hubs.
 test_python_pins="azure-iot-device==2.14.0 paho-mqtt==1.6.1 requests==2.34.2 azure-eventhub==5.15.1 websocket-client==1.9.2"
 test_python_pins+=" azure-iot-deviceprovisioning==1.0.0b1 azure-eventgrid==4.22.1 aiosmtpd==1.4.6"
-# For upgrade.py, so that `make upgrade` needs only this tier.
-test_python_pins+=" confluent-kafka==2.16.2"
+# For upgrade.py and upgrade_access.py, so that `make upgrade` needs only this tier.
+test_python_pins+=" confluent-kafka==2.16.2 cryptography==51.0.1"
 test_node_pins="azure-iot-device@1.18.4 azure-iot-device-mqtt@1.16.4 azure-iot-device-http@1.14.4 azure-iot-device-amqp@1.14.4 azure-iothub@1.16.6 kafkajs@2.2.4"
 test_realtime_pins="@microsoft/signalr@11.0.0 @microsoft/signalr-protocol-msgpack@11.0.0"
 

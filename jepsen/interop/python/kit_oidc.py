@@ -42,6 +42,9 @@ class Provider:
                 form = urllib.parse.parse_qs(self.rfile.read(int(self.headers["Content-Length"])).decode())
                 self.answer({"id_token": form["code"][0]})
 
+            def log_message(self, format: str, *args: object) -> None:
+                pass
+
             def answer(self, value: object) -> None:
                 body = json.dumps(value).encode()
                 self.send_response(200)

@@ -126,6 +126,7 @@ def registry(api: Api) -> None:
     )
     assert stranger.open()[0] != 0, "a wrong key is refused"
     until("the refusal", lambda: api.call("GET /hub/refusals/{device}", 200, "bulk").body)
+    equal(api.call("POST /hub/devices/{device}/revoke-keys", 200, "bulk").body["modules"], [], "modules with new keys")
     api.call("GET /hub/loudest", 200)
     equal(api.call("GET /hub/losses", 200).body["losses"], [], "the losses")
     equal(api.call("POST /hub/losses/ack", 200, body={"reader": "*"}).body["losses"], [], "the acknowledged losses")
@@ -328,6 +329,7 @@ def access(api: Api) -> None:
     oidc = {"issuer": Provider().issuer, "clientId": "console", "people": {"policies": {"staff": "described"}}}
     api.call("PUT /hub/settings/oidc", 204, body=oidc, headers=ANY_VERSION)
     assert any("claims" in found for found in api.call("GET /hub/permissions/all", 200).body["permissions"])
+    assert api.call("POST /hub/policies/{name}/revoke-keys", 200, "described").body["remaining"]
     api.call("GET /hub/permissions", 200)
     api.call("GET /hub/permissions", 401, token=None)
     search = {"since": "2020-01-01T00:00:00Z", "until": 2**42, "skipNodes": "8,9", "limit": 1}

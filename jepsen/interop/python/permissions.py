@@ -308,6 +308,35 @@ def revoked_keys() -> None:
         )
 
 
+@case("service.revocation.stolen_keys", "lone")
+def stolen_keys() -> None:
+    """One command revokes both keys of a policy or a device, and another command ends the console's links."""
+
+    def status(path: str, credential: str) -> int:
+        return runner.rest(method="GET", path=path, token=credential)["status"]
+
+    with setting("policies", {"leaked": with_keys({"rights": [SERVICE]})}):
+        equal(status("/console/api/session", console_token("leaked")), 200, "the console before")
+        fleetline("hub", "rotate-key", "leaked", "--stolen")
+        equal(status("/statistics/service", policy_token("leaked")), 401, "the policy's old key")
+        equal(status("/console/api/session", console_token("leaked")), 401, "the console's session")
+    identity = runner.device(prefix="leaked")
+    device, old = identity["deviceId"], token(identity["deviceId"], primary_key(identity), 3600)
+    path = f"/devices/{device}/modules/own"
+    module = expect("PUT", path, body={}, token=old) or {}
+    new = fleetline("device", "update", device, "--rotate-key", "--stolen").strip().split("SharedAccessKey=")[1]
+    equal([status(path, old), status(path, token(device, new, 3600))], [401, 200], "the old and the new key")
+    assert primary_key(expect("GET", path) or {}) != primary_key(module), "the module has a new key"
+
+    def link() -> str:
+        return "Bearer " + runner.console().split()[0].split("#token=")[1]
+
+    earlier = link()
+    equal(status("/console/api/session", earlier), 200, "a link")
+    fleetline("hub", "end-sessions")
+    equal([status("/console/api/session", one) for one in (earlier, link())], [401, 200], "an old and a new link")
+
+
 @case("service.revocation.cluster", "lone")
 def revoked_cluster_credentials() -> None:
     """A client certificate and a join token."""
