@@ -439,7 +439,7 @@ pub async fn deploy(
     let packed = packed.map_err(|error| CliError::Failed(error.to_string()))??;
     if !force && let Some(version) = active(rest, app, &packed.sha256).await? {
         if !set.is_empty() {
-            settings(rest, app, set, &[]).await?;
+            settings::change(rest, app, set, &[]).await?;
         }
         return Ok(Deployed::Already(version));
     }

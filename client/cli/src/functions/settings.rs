@@ -1,6 +1,6 @@
 //! `fleetline functions settings`. A change prints only names, and a listing hides likely credentials.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use fleetline_hubfile::likely_secrets;
 use http::Method;
@@ -22,8 +22,8 @@ pub(super) async fn run(
     out: &mut impl FnMut(String),
 ) -> Result<(), CliError> {
     let SettingsArgs { app, set, remove, secrets } = args;
-    let mut settings = get(rest, &[app, "settings"]).await?.as_object().cloned().unwrap_or_default();
     if set.is_empty() && remove.is_empty() {
+        let mut settings = read(rest, app).await?;
         if !secrets && redact(&mut settings) {
             progress!("hint: --secrets prints the hidden values");
         }
@@ -32,19 +32,34 @@ pub(super) async fn run(
         }
         return Ok(());
     }
+    change(rest, app, set, remove).await?;
+    let names: BTreeSet<&String> = set.iter().map(|(name, _)| name).collect();
+    let lines = remove.iter().map(|name| format!("{name} is removed"));
+    let lines: Vec<String> = lines.chain(names.iter().map(|name| format!("{name} is set"))).collect();
+    out(format.text_or_json(&lines.join("\n"), &json!({ "app": app, "set": names, "removed": remove })));
+    Ok(())
+}
+
+async fn read(rest: &mut Rest, app: &str) -> Result<Map<String, Value>, CliError> {
+    Ok(get(rest, &[app, "settings"]).await?.as_object().cloned().unwrap_or_default())
+}
+
+/// Changes some settings, and keeps the others.
+pub(super) async fn change(
+    rest: &mut Rest,
+    app: &str,
+    set: &[(String, String)],
+    remove: &[String],
+) -> Result<(), CliError> {
+    let mut settings = read(rest, app).await?;
     if let Some(unknown) = remove.iter().find(|name| !settings.contains_key(*name)) {
         return Err(CliError::Failed(format!("{app} has no setting {unknown}")));
     }
     remove.iter().for_each(|name| drop(settings.remove(name)));
-    let set: BTreeMap<_, _> = set.iter().cloned().collect();
     settings.extend(set.iter().map(|(name, value)| (name.clone(), value.as_str().into())));
     let body = Value::Object(settings);
     let call = Call::new(Method::PUT, &place(&[app, "settings"])).json(&body).hub_waits(DEPLOY_MAX);
     print_warnings(&rest.call(call.query("warnings", "true")).await?.json()?);
-    let lines = remove.iter().map(|name| format!("{name} is removed"));
-    let lines: Vec<String> = lines.chain(set.keys().map(|name| format!("{name} is set"))).collect();
-    let changed = json!({ "app": app, "set": Vec::from_iter(set.keys()), "removed": remove });
-    out(format.text_or_json(&lines.join("\n"), &changed));
     Ok(())
 }
 

@@ -16,8 +16,7 @@ use fleetline_bindings::placement::Outside;
 use fleetline_devices::{BulkItem, Condition, Op, level_limits};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::hub_error;
-use fleetline_types::PartitionId;
-use fleetline_types::feature_level::Feature;
+use fleetline_types::{Feature, PartitionId};
 use prost::Message;
 
 use super::{Checked, Ended, Run};

@@ -12,8 +12,8 @@
 //!                                      dead letter
 //! ```
 //!
-//! An outage may come and go. A record that succeeds after a failure shows that, and then [`ROUNDS_WHILE_FLAPPING`] such rounds are
-//! needed. The results of successful witnesses wait for their turn (`ahead`).
+//! An outage may come and go. A record that succeeds after a failure shows that, and then [`ROUNDS_WHILE_FLAPPING`] consecutive
+//! rounds are needed. The results of successful witnesses wait for their turn (`ahead`).
 
 use std::time::Duration;
 
@@ -84,17 +84,17 @@ impl Run {
                     try_oldest!();
                 }
                 let witness = lookahead.next_witness();
-                if self.try_witness(witness, &mut lookahead, progress).await? != Some(true) {
-                    continue;
+                match self.try_witness(witness, &mut lookahead, progress).await? {
+                    Some(true) => {}
+                    Some(false) => {
+                        rounds = 0;
+                        continue;
+                    }
+                    None => continue,
                 }
             }
             try_oldest!();
             if !is_suspect {
-                // Each further timeout would stop the partition for minutes.
-                let is_quick = failure.cause != Cause::Timeout;
-                if is_quick {
-                    try_oldest!();
-                }
                 let Progress { ahead, suspects, .. } = &*progress;
                 let mut stop = self.stop.clone();
                 tokio::select! {
@@ -102,13 +102,19 @@ impl Run {
                     () = stop.stopped() => return Err(Ended::Released),
                 }
                 let witness = lookahead.next_untried();
-                match self.try_witness(witness, &mut lookahead, progress).await? {
+                let repeats = match self.try_witness(witness, &mut lookahead, progress).await? {
                     Some(false) => {
-                        since = Instant::now();
+                        (since, rounds) = (Instant::now(), 0);
                         continue;
                     }
-                    Some(true) if is_quick => try_oldest!(),
-                    _ => {}
+                    // Each further timeout would stop the partition for minutes.
+                    _ if failure.cause == Cause::Timeout => 0,
+                    // The service may answer only every second call.
+                    Some(true) => 2,
+                    None => 1,
+                };
+                for _ in 0..repeats {
+                    try_oldest!();
                 }
             }
             (since, rounds) = (Instant::now(), rounds + 1);
