@@ -38,7 +38,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::Args;
-use fleetline_cli::{CliError, ContextArgs, HubArgs, Rest, console_addresses, output};
+use fleetline_cli::{CliError, ContextArgs, HubArgs, Rest, console_addresses, output, session_version};
 use fleetline_client::{Client, ClientOptions};
 use fleetline_telemetry::{LogFormat, Metrics, init_logs};
 use fleetline_values::Unit;
@@ -250,9 +250,14 @@ async fn prepare(
     step.done(&alarm_rule::ensure(&mut rest).await?);
     let step = Step::begin("workflow");
     step.done(&workflow::ensure(&mut rest).await?);
+    let setting = session_version(&mut rest).await?;
     // Use the host name that is in the certificate.
-    let addresses =
-        console_addresses(&context, &at(format!(":{}", started.https.port())), CONSOLE_LINK_LIFETIME)?;
+    let addresses = console_addresses(
+        &context,
+        &at(format!(":{}", started.https.port())),
+        CONSOLE_LINK_LIFETIME,
+        setting,
+    )?;
     introduce(args, &addresses, &context);
     let dial = connector::Tls::new(rest.hub(), started.mqtt);
     let ground = HubAccess { hub: rest.hub().name.clone(), scope, keys, dial };

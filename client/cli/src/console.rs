@@ -58,10 +58,9 @@ pub struct ConsoleAddresses {
 }
 
 pub(crate) async fn run(context: &ContextArgs, args: &ConsoleArgs, format: Format) -> Result<(), CliError> {
-    let mut rest = Rest::new(args.hub.find(context)?);
-    let sign_in = rest.call(Call::new(Method::GET, &["console", "api", "sign-in"])).await?.json()?;
+    let setting = session_version(&mut Rest::new(args.hub.find(context)?)).await?;
     let valid = Duration::from_secs(args.hours * 3600);
-    let addresses = addresses(context, &args.hub, valid, sign_in["setting"].as_u64())?;
+    let addresses = addresses(context, &args.hub, valid, setting)?;
     if format.print_json(&json!({ "url": addresses.https, "plainUrl": addresses.plain })) {
         return Ok(());
     }
@@ -71,6 +70,15 @@ pub(crate) async fn run(context: &ContextArgs, args: &ConsoleArgs, format: Forma
         progress!("the second address needs no certificate and works on the node's own machine");
     }
     Ok(())
+}
+
+/// The version of the setting `oidc`, for a link's token. A node of release 0.5.0 doesn't report it.
+///
+/// # Errors
+/// When the hub doesn't answer.
+pub async fn session_version(rest: &mut Rest) -> Result<Option<u64>, CliError> {
+    let sign_in = rest.call(Call::new(Method::GET, &["console", "api", "sign-in"])).await?.json()?;
+    Ok(sign_in["setting"].as_u64())
 }
 
 /// URLs that open the console, signed in with the policy that commands use. They end when the setting `oidc` no longer has

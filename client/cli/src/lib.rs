@@ -83,7 +83,7 @@ use clap::Subcommand;
 
 pub use ca_certificate::print_ca_certificate;
 pub use cluster::ClusterCommand;
-pub use console::{ConsoleAddresses, addresses as console_addresses};
+pub use console::{ConsoleAddresses, addresses as console_addresses, session_version};
 pub use context::ContextArgs;
 pub use device::simulate_device;
 pub use error::CliError;
