@@ -261,7 +261,9 @@ class Callers:
             path = f"/devices/{device}/messages/events?api-version={API_VERSION}"
             try:
                 connection.request("POST", path, b"x", {"Authorization": token} if token else {})
-                return connection.getresponse().status
+                status = connection.getresponse().status
+                # A disabled device gets 404.
+                return REFUSED[0] if status == 404 else status
             except ssl.SSLEOFError, ConnectionResetError:
                 # A node closes the connection of a denied address before the TLS handshake.
                 return REFUSED[0]
@@ -328,7 +330,7 @@ class Upgrade:
         revoke(hub)
         self._callers = [Callers(hub, node, folder, provider) for node in hub.nodes]
         self._matrix = self._callers[0].matrix()
-        equal({cell: self._matrix[cell] for cell in EXPECTED}, EXPECTED, "the old release's answers")
+        equal(EXPECTED.items() - self._matrix.items(), set[Any](), "the answers that the old release doesn't give")
         self._level = self._levels()["level"]
         self._traffic = Traffic(hub)
 
