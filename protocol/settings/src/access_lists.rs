@@ -111,7 +111,7 @@ pub(crate) fn check_policies(written: &Value, stored: &Value, out: &mut Vec<Prob
 }
 
 /// Refuses the changes of the setting `authorities` that would admit devices by an omission.
-pub fn check_authorities(written: &Value, stored: &Value, out: &mut Vec<Problem>) {
+pub(crate) fn check_authorities(written: &Value, stored: &Value, out: &mut Vec<Problem>) {
     for (name, authority) in written.as_object().into_iter().flatten().filter(|(_, ca)| ca.is_object()) {
         let text = omission("devices", "CA", authority, &stored[name]);
         out.extend(text.map(|text| Problem::new(&format!("{name}.devices"), text)));

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::access_lists::{ALL, check_authorities};
 use crate::trusted_ca::TrustedCa;
 use crate::{Problem, Property, Schema, Setting, checks, object};
 
@@ -19,6 +20,7 @@ pub const AUTHORITIES: Setting = Setting::new(
 }"#,
 )
 .with_check(check_usable)
+.with_change_check(check_authorities)
 .on_write(omit_active);
 
 /// The field of a CA that admits no device.
@@ -33,7 +35,7 @@ const AUTHORITY: Schema = object![
     ),
     Property::new(
         "devices",
-        "Restricts the CA to these device IDs, or prefixes that end in `*`. If empty, it covers all devices.",
+        "The device IDs that the CA covers, or prefixes that end in `*`. A new CA without this list covers all devices.",
         Schema::list(&Schema::text(checks::devices), Schema::UNLIMITED),
     ),
     Property::new(
@@ -42,7 +44,7 @@ const AUTHORITY: Schema = object![
         Schema::text(checks::revocation_lists).pem().restriction(),
     ),
 ]
-.with_defaults(|| json!({ "devices": [], "crl": "" }));
+.with_defaults(|| json!({ "devices": [ALL], "crl": "" }));
 
 /// Builds each CA as the TLS listener will. The schema has already reported fields that are malformed by themselves.
 fn check_usable(authorities: &Value, out: &mut Vec<Problem>) {

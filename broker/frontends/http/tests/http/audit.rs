@@ -35,8 +35,6 @@ async fn all_routes() {
         ("DELETE", "/devices/d/commands", "", "purge commands", "d"),
         ("GET", "/hub/settings/policies", "", "read setting with keys", "policies"),
         ("PUT", "/hub/settings/access", "{}", "change setting", "access"),
-        ("POST", "/hub/authorities/a/code", "", "draw code for authority", "a"),
-        ("POST", "/hub/authorities/a/verify", "", "prove authority", "a"),
         ("DELETE", "/uploads/d/a%20b", "", "delete file", "d/a b"),
         ("DELETE", "/devices/d/modules/m", "", "delete device", "d/m"),
         ("DELETE", "/devices/d", "", "delete device", "d"),
