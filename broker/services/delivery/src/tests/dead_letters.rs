@@ -1,6 +1,5 @@
 //! Dead letters stay whole, a resend is one operation, and a replay settles the letters that it delivers.
 
-use fleetline_batch::limits::BATCH_BYTES_MAX;
 use fleetline_types::Term;
 
 use super::*;
@@ -26,7 +25,7 @@ async fn resend_all(world: &World) -> Value {
 async fn a_dead_letter_of_any_size_can_be_resent_after_retention() {
     let (world, mock) = start(Limits::default(), 1);
     mock.fail_on("bad", Failure::refused("413"));
-    let bodies = ["bad".repeat(30_000), "bad".repeat((BATCH_BYTES_MAX - 1000) / 3), "bad".to_owned()];
+    let bodies = ["bad".repeat(30_000), "bad".repeat(340_000), "bad".to_owned()];
     bodies.iter().for_each(|body| send(&world.hub, "d", body));
     send(&world.hub, "d", "good");
     mock.expect(&["good"]).await;
