@@ -647,7 +647,7 @@ impl Courier {
     async fn without_room(&mut self, outlet: &Outlet, output: &Output, isolates: bool) -> Wait {
         self.recovered();
         let (sender, position) = (sender_of(output), Position::before(output));
-        if isolates && !self.parking.holds(&sender, position) {
+        if (isolates || outlet.limits.stores_positions) && !self.parking.holds(&sender, position) {
             let _permit = outlet.admit().await;
             if outlet.destination.release(self.partition, self.term, position).await.is_ok() {
                 self.parking.hold(&sender, position, None);

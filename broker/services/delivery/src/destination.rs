@@ -134,7 +134,8 @@ pub struct Limits {
     pub in_flight: usize,
     /// The pause after a delivery that has caught up with the log, which makes the next batch larger.
     pub linger: Duration,
-    /// Whether the whole partition waits for a failing message, until it succeeds or an operator skips it.
+    /// Whether the whole partition waits for a failing message, until it succeeds or an operator skips it. If the destination
+    /// also `stores_positions`, a sender whose dead letter has no room still waits apart.
     pub is_ordered: bool,
     /// Whether it stores positions to deliver exactly once. It must then implement [`Destination::rehearse`] and
     /// [`Destination::release`], unless it `is_ordered` and [`Destination::inspect`] finds all that it refuses.

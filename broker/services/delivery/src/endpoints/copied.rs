@@ -19,7 +19,7 @@ pub(super) const SPREAD_OUTPUTS_MAX: usize = 1000;
 const LISTED_MAX: usize = 1500;
 
 const CODEC: Codec<StoredPosition> = Codec::json();
-/// By endpoint and source partition, in the destination partition.
+/// By endpoint, source partition and held sender, in the destination partition.
 pub(crate) const POSITIONS: Table<StoredPosition> = Table::new("route/from/", CODEC);
 
 /// The outputs that must not be appended to a destination partition again.

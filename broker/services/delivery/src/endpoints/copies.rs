@@ -2,6 +2,7 @@
 //!
 //! Each destination partition has a position for each endpoint and source partition. A guarded append stores a batch and
 //! moves that position in one entry. Outputs that are already [`Copied`] are left out, so the follower's checkpoint can lag.
+//! A sender that is held has positions of its own.
 //!
 //! Invariants:
 //! 1. All batches are built before the first batch is stored. So nothing is stored after an output that is refused.
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use fleetline_batch::{BatchBuilder, Compression, Producer, PushError, RecordView};
 use fleetline_devices::{Condition, GuardedAppend, Request};
 use fleetline_hub::devices::hub::answered;
+use fleetline_hub::grid::guid_of;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_iothub::bag::internal::HOPS;
 use fleetline_routes::setting::ROUTING;
@@ -23,11 +25,13 @@ use futures::future::{join_all, try_join_all};
 
 use super::copied::{Copied, POSITIONS, StoredPosition};
 use crate::destination::{Batch, Context, Failure, Limits};
+use crate::parked::sender_of;
 
 /// How often routes may copy a message from one stream or topic to the next.
 const HOPS_MAX: u8 = 3;
 
-/// Failures that a message causes are found without a call. Any other failure is the hub's, so no sender is isolated.
+/// Failures that a message causes are found without a call. Any other failure is the hub's, so a sender is held only while its
+/// dead letters have no room.
 pub(super) fn limits() -> Limits {
     Limits { is_ordered: true, stores_positions: true, ..Limits::default() }
 }
@@ -65,13 +69,22 @@ impl Copies<'_> {
         join_all(pending.into_iter().map(|pending| self.append(pending))).await.into_iter().collect()
     }
 
+    /// A resent dead letter is out of order, so no position applies to it.
+    fn has_position(&self) -> bool {
+        self.batch.is_held || !self.batch.is_resend
+    }
+
     fn key(&self) -> String {
-        format!("{}/{}", self.context.name, self.batch.partition.0)
+        let key = format!("{}/{}", self.context.name, self.batch.partition.0);
+        match self.batch.outputs.first().filter(|_| self.batch.is_held) {
+            Some(output) => format!("{key}/{}", guid_of(&[&*sender_of(output)])),
+            None => key,
+        }
     }
 
     /// The version of a partition's position, and the outputs that the partition doesn't need.
     async fn load(&self, partition: PartitionId) -> Result<(u64, Copied), Failure> {
-        if self.batch.is_resend {
+        if !self.has_position() {
             return Ok((0, Copied::default()));
         }
         let devices = self.context.cluster.devices();
@@ -164,7 +177,7 @@ impl Copies<'_> {
         let Pending { partition, mut version, batches } = pending;
         let devices = self.context.cluster.devices();
         for (batch, position) in batches {
-            if self.batch.is_resend {
+            if !self.has_position() {
                 devices.append(partition, batch).await?;
                 continue;
             }

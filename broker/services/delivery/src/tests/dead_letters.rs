@@ -154,3 +154,28 @@ async fn a_loss_is_stored_once_while_its_sender_waits_for_room() {
     assert_eq!(received, [0, 1, 2, 6, 7, 8, 9].map(|number| format!("bad {number}")));
     assert_eq!(world.status("out").await["lost"], 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn at_a_full_budget_a_stream_gets_the_messages_of_other_senders_and_then_all_once() {
+    let world = World::new(2, 1);
+    set_budget(&world, 2);
+    let target = world.hub.create_stream("copies", 1).partition(0).unwrap();
+    let mut setting = routing(json!({ "select": "$body.n AS n" }));
+    setting["endpoints"]["out"] = json!({ "kind": "stream", "stream": "copies" });
+    world.configure(setting);
+    let copies = || -> Vec<u64> {
+        let number = |body: &[u8]| serde_json::from_slice::<Value>(body).unwrap()["n"].as_u64().unwrap();
+        world.hub.records_in(target).iter().map(|record| number(&record.body)).collect()
+    };
+    send_all(&world.hub, "odd", &["text", "text", "text", r#"{"n":3}"#, r#"{"n":4}"#]);
+    send(&world.hub, "pump", r#"{"n":1}"#);
+    until(async || copies() == [1]).await;
+    world.fail_over(1, 2);
+    send(&world.hub, "pump", r#"{"n":2}"#);
+    until(async || copies() == [1, 2] && world.status("out").await["retrying"] == 3).await;
+
+    post(&world, "dead-letters/delete", json!({ "all": true })).await;
+    send(&world.hub, "odd", r#"{"n":5}"#);
+    until(async || copies().len() >= 5 && world.status("out").await["retrying"] == 0).await;
+    assert_eq!((copies(), dead_letters(&world).await), (vec![1, 2, 3, 4, 5], 1));
+}
