@@ -143,6 +143,11 @@ fn sample(partition: PartitionId, offset: u64, record: &RecordView) -> Value {
     start.body.truncate(SAMPLE_TEXT_MAX * 4);
     // All users get the same samples.
     Viewer::ANYONE.redact(&mut start);
+    // The topic and the payload of an MQTT message need `mqtt/listen`.
+    if partition.number_of_topics().is_some() {
+        start.device = bytes::Bytes::from_static(b"MQTT message");
+        start.body = format!("{} bytes", record.body.len()).into();
+    }
     let head = &start.body[..];
     let text: String = match std::str::from_utf8(head) {
         Ok(text) => text.chars().take(SAMPLE_TEXT_MAX).collect(),
@@ -153,7 +158,7 @@ fn sample(partition: PartitionId, offset: u64, record: &RecordView) -> Value {
     };
     json!({
         "device": sender(record).map(|device| String::from_utf8_lossy(&device).into_owned()),
-        "key": String::from_utf8_lossy(&record.device),
+        "key": String::from_utf8_lossy(&start.device),
         "partition": partition.0,
         "offset": offset,
         "at": record.time.0,
@@ -161,4 +166,23 @@ fn sample(partition: PartitionId, offset: u64, record: &RecordView) -> Value {
         "text": text,
         "event": !is_telemetry(record),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetline_batch::RecordRef;
+
+    use super::*;
+
+    #[test]
+    fn a_sample_shows_neither_the_topic_nor_the_payload_of_an_mqtt_message() {
+        let record =
+            RecordRef { device: b"badge", body: b"hunter2", ..RecordRef::default() }.alone().unwrap();
+        let shown = |partition| {
+            let sample = sample(partition, 0, &record);
+            json!([sample["key"], sample["text"]])
+        };
+        assert_eq!(shown(PartitionId(0)), json!(["badge", "hunter2"]));
+        assert_eq!(shown(PartitionId::of_topics(0)), json!(["MQTT message", "7 bytes"]));
+    }
 }
