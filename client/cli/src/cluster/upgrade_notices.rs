@@ -13,6 +13,12 @@ use crate::hub::HubArgs;
 use crate::rest::Rest;
 use crate::{CliError, ContextArgs, hub_settings};
 
+/// The part of a node's answer to [`Report::Readiness`] that has its notices.
+#[derive(serde::Deserialize)]
+struct Readiness {
+    notices: Vec<Finding>,
+}
+
 /// Prints the notices on standard error. `upgraded` is a node that runs this release.
 pub(super) async fn print(context: &ContextArgs, admin: &Admin, upgraded: Option<NodeId>) {
     let found = match upgraded {
@@ -35,8 +41,8 @@ pub(super) async fn print(context: &ContextArgs, admin: &Admin, upgraded: Option
 async fn of_node(admin: &Admin, node: NodeId) -> Result<Vec<Finding>, CliError> {
     let info = admin.metadata().await?.nodes.into_iter().find(|info| info.node == node);
     let info = info.ok_or_else(|| CliError::Failed(format!("node {} is no member", node.0)))?;
-    let (_, report) = admin.report_of(info, Report::Findings, "findings").await;
-    let mut found: Vec<Finding> =
+    let (_, report) = admin.report_of(info, Report::Readiness, "readiness").await;
+    let Readiness { notices: mut found } =
         serde_json::from_str(&report?).map_err(|error| CliError::Failed(error.to_string()))?;
     found.retain(|finding| finding.id == ACCESS_CONVERTED);
     Ok(found)
