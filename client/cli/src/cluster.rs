@@ -501,7 +501,8 @@ fn show_move_rate(rate: u64) -> String {
 
 /// Formats the retention limits as the arguments of `retention`.
 fn kept(time_ms: u64, bytes: u64) -> String {
-    if bytes == SIZE_OF_DISKS {
+    // A hub reports the largest size until it has measured its disks.
+    if [SIZE_OF_DISKS, fleetline_types::streams::RETENTION_BYTES_MAX].contains(&bytes) {
         return format!("{} and a size that follows the disks", show_duration(time_ms));
     }
     format!("{} and {} a partition", show_duration(time_ms), show_bytes(bytes))

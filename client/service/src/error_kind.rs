@@ -105,10 +105,16 @@ pub(crate) fn send_failure(error: &HubError) -> String {
         HubError::Forbidden(_) => Cause::Forbidden,
         HubError::NotFound(_) => Cause::NotFound,
         HubError::Invalid(_) => Cause::Invalid,
+        HubError::DiskFull(text) if is_stream_full(error) => return Cause::DiskFull.attach(text.clone()),
         HubError::DiskFull(_) => Cause::DiskFull,
         _ => return error.to_string(),
     };
     cause.attach(error.to_string())
+}
+
+/// Whether a stream has reached its retention size. The hub sends that as a full disk, but no other leader has room either.
+pub(crate) fn is_stream_full(error: &HubError) -> bool {
+    matches!(error, HubError::DiskFull(text) if text.starts_with("stream-full"))
 }
 
 impl SendError {

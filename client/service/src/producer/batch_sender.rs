@@ -42,7 +42,7 @@ use super::queue::{Batch, Content, Queue};
 use super::{ProducerOptions, batch_format};
 use crate::cluster::{Cluster, Target};
 use crate::error::SendError;
-use crate::error_kind::send_failure;
+use crate::error_kind::{is_stream_full, send_failure};
 use crate::frames::{FrameReader, StreamEnd};
 use crate::leader_watcher::{Need, Wait};
 use crate::node_connection::{CallError, NewStream, NodeConnection};
@@ -412,7 +412,8 @@ impl Pipeline {
         let front = self.sent.front_mut().expect("checked by check_frame");
         front.open_here = false;
         front.maybe |= !error.is_definite();
-        if error.is_retryable() && refused.is_none() {
+        let is_retryable = error.is_retryable() && !is_stream_full(&error);
+        if is_retryable && refused.is_none() {
             return Err(End::Retry(CallError::Hub(error)));
         }
         let epoch = match &error {
@@ -423,7 +424,7 @@ impl Pipeline {
         let may_be_stored = front.maybe;
         // A new epoch doesn't help a batch that already begins one.
         let is_forgotten = matches!(error, HubError::OutOfSequence { .. }) && front.sequence > 0;
-        if may_be_stored || !(is_forgotten || error.is_retryable()) {
+        if may_be_stored || !(is_forgotten || is_retryable) {
             let sent = self.sent.pop_front().expect("checked by check_frame");
             self.queue.complete(&sent.outcome, sent.room, Err(sent.error(&send_failure(&error))));
         }

@@ -224,6 +224,20 @@ async fn without_nodes_sending_fails() {
     assert!(error.is_definite() && matches!(error, ClientError::Unreachable { .. }), "{error}");
 }
 
+/// A repeated batch would be stored, because the node refuses only once.
+#[tokio::test]
+async fn a_full_stream_fails_a_batch_at_once() {
+    let nodes = Nodes::start(1, 1);
+    let producer = small_batches(&nodes.client().await, LONG);
+    nodes.store.script([Fault::Refuse(HubError::DiskFull("stream-full: scripted".into()))]);
+    let result = producer.send_wait(Record::new("d", "0")).await;
+    assert!(
+        matches!(&result, Err(SendError::Failed(reason)) if reason.contains("stream-full")),
+        "{result:?}"
+    );
+    send_numbers(&producer, "d", 1..3).await;
+}
+
 /// A batch that is refused for good fails alone, in the middle of a pipeline: those behind it fail
 /// or are stored, as their receipts say, and the producer goes on.
 #[tokio::test]
