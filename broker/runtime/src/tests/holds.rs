@@ -313,6 +313,7 @@ async fn a_restore_keeps_a_loss_and_counts_the_next_loss() {
     let backup: Vec<_> =
         world.hub.partition_ids().into_iter().map(|partition| world.hub.back_up(partition)).collect();
     world.hub = world.hub.restore(&backup, losses::DOCUMENTS).unwrap();
+    world.hub.start(1);
     let node = world.start(1);
     assert_eq!(node.issues().await, ["reader-lost-records endpoint:db"]);
     world.append(2);
