@@ -123,6 +123,9 @@ async fn follow_resend(rest: &mut Rest, endpoint: &str, queued: String) -> Resul
         if answer["resend"].is_null() {
             return Ok(format!("{queued}; the hub has recorded no progress, which needs feature level 6"));
         }
+        if shown.is_empty() {
+            progress!("{queued}");
+        }
         let [total, delivered, refused, waiting] = ["total", "delivered", "refused", "waiting"]
             .map(|name| answer["resend"][name].as_u64().unwrap_or(0));
         let state = format!("delivered {delivered} of {total}, refused again {refused}");
