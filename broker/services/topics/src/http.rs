@@ -413,6 +413,17 @@ mod tests {
     use crate::clients::ClientRow;
     use crate::service::TopicsOptions;
 
+    #[test]
+    fn the_audit_log_distinguishes_disabling_from_a_new_password() {
+        let change = |row: ClientRow| {
+            difference("pump", Some(&Client::default()), &Client { row, ..Client::default() })
+        };
+        let disabled = ClientRow { disabled: true, ..ClientRow::default() };
+        assert_eq!(change(disabled), ["mqtt-clients.pump.disabled: false -> true"]);
+        let with_password = ClientRow { password: "hash".to_owned(), ..ClientRow::default() };
+        assert_eq!(change(with_password), ["credentials: changed"]);
+    }
+
     /// Python's `requests` writes `True`, and a plus sign for a space.
     #[tokio::test]
     async fn a_publish_accepts_the_usual_spellings_of_its_parameters() {
