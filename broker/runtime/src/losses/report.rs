@@ -147,11 +147,8 @@ impl LossReport {
         if losses.is_empty() && reader != ALL_READERS {
             return Err(RestError::not_found(format!("the reader {reader:?} has no loss to acknowledge")));
         }
-        let counts: Vec<String> =
-            losses.iter().map(|loss| format!("{} ({})", loss.reader, loss.records)).collect();
-        if !counts.is_empty() {
-            request.set_audited_object(counts.join(", "));
-        }
+        let describe = |loss: &Summary| format!("{} missed {} records", loss.reader, loss.records);
+        request.audited_details().set(|| losses.iter().map(describe).collect());
         Ok(json_response(StatusCode::OK, &json!({ "losses": losses })))
     }
 }
