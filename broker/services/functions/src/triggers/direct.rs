@@ -121,6 +121,13 @@ async fn invoke(
     external_writes::deliver(caller, &all.writes, &|| started.elapsed() >= retry_timeout).await.map_err(
         |error| match error {
             ExternalError::Unavailable(reason) => CallError::NotRun(reason),
+            // The other writes have taken effect. The service's answer isn't for an anonymous caller.
+            ExternalError::Rejected(reason)
+                if all.writes.len() > 1 && matches!(spec.trigger, Ok(Trigger::Http(_))) =>
+            {
+                core.output_refused(&app.name, &spec.name, &reason);
+                CallError::OutputRejected("an external service has rejected one of the outputs".to_owned())
+            }
             ExternalError::Rejected(reason) => CallError::failed(reason),
         },
     )?;

@@ -109,6 +109,28 @@ async fn a_row_whose_etag_has_no_match_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_http_caller_is_told_not_to_repeat_the_rows_beside_a_rejected_row() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let storage =
+        format!("TableEndpoint=http://{};SharedAccessSignature=sig=x", listener.local_addr().unwrap());
+    let script: Script =
+        |request, _| respond(if request.headers().contains_key("if-match") { 404 } else { 204 }, &[], "");
+    let server = tokio::spawn(serve(listener, Arc::default(), script));
+    let rows = json!([{ "PartitionKey": "a", "RowKey": "r" }, { "PartitionKey": "b", "RowKey": "r", "etag": "W/1" }]);
+    let rig = Rig::new(1, 1, handler(move |_, _| outputs(&[("out", rows.clone())])));
+    let trigger = json!({ "type": "httpTrigger", "name": "r", "authLevel": "anonymous" });
+    let table = json!({ "type": "table", "direction": "out", "name": "out", "tableName": "rows" });
+    let archive = rig.archive(&json!([{ "name": "f", "bindings": [trigger, table] }]), &json!({}));
+    let service = &rig.services[0];
+    service.deploy("app", archive, [("AzureWebJobsStorage".to_owned(), storage)].into()).await.unwrap();
+    rig.world.until(|| service.has_http_function("app", "f")).await;
+    let (status, _) =
+        super::dead_letters::request(service.http.clone(), "GET", "/apps/app/api/f", &Json::Null).await;
+    assert_eq!(status, 424);
+    server.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn events_share_a_request() {
     let topic = json!({ "type": "eventGrid", "direction": "out", "name": "out", "topicEndpointUri": "Topic", "topicKeySetting": "Key" });
     let (requests, _) =
