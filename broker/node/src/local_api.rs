@@ -44,6 +44,11 @@ impl LocalApi {
         ))
     }
 
+    /// Whether a policy has this primary key.
+    pub fn has_key(&self, policy: &str, key: &str) -> bool {
+        self.http.gateway.hub.settings().policies.get(policy).is_some_and(|found| found.primary_key == key)
+    }
+
     /// Whether the cluster's feature level lets the hub record what a file has applied.
     pub fn records_digests(&self) -> bool {
         self.http.gateway.hub.supports(Feature::HubFileDigests)

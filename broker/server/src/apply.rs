@@ -110,17 +110,14 @@ impl Startup {
         .await?;
         // The file may have replaced the key of the first connection.
         match self.report(api, &mut file).await {
-            Ok(differences) => {
-                if !differences.is_empty() {
-                    tracing::warn!("hub file: {}", describe_differences(&differences));
-                }
-                file.wait_for_keys(&self.data.join("client"), &differences).await;
-            }
+            Ok(differences) if differences.is_empty() => {}
+            Ok(differences) => tracing::warn!("hub file: {}", describe_differences(&differences)),
             Err(error) => {
                 tracing::warn!("the hub file is applied, and will be compared with the hub later: {error}");
                 self.has_notices = true;
             }
         }
+        file.wait_for_keys(&self.data.join("client"), |policy, key| api.has_key(policy, key)).await;
         self.unrecorded = (!is_recorded).then_some(file);
         Ok(())
     }

@@ -158,7 +158,7 @@ impl ApplyArgs {
             progress!("{} {}", file.counts.adopted, if self.dry_run { "to adopt" } else { "adopted" });
         }
         if let Some(context) = rest.hub().context.as_ref().filter(|_| !self.dry_run) {
-            file.wait_for_keys(context, &[]).await;
+            file.wait_for_keys(context, |_, _| true).await;
         }
         if let Some(known) = known {
             // The file may have replaced the key of `rest`.

@@ -2,13 +2,14 @@
 //!
 //! Invariant: a file with an error is sent only to `/hub/plan`, which writes nothing. That request finds the remaining errors.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use fleetline_hubfile::entry_path;
 use fleetline_saved::escape;
 use fleetline_settings::definitions::policies::POLICIES;
-use fleetline_settings::hub_file::{Change, ChangeAction, EntryName, Report};
+use fleetline_settings::hub_file::{self, Change, ChangeAction, EntryName, FileProblem, Report};
 use http::{Method, StatusCode};
 use serde_json::{Map, Value, json};
 
@@ -230,20 +231,25 @@ impl LoadedFile {
         options: &ApplyOptions,
     ) -> Result<Vec<String>, ApplyError> {
         self.check()?;
-        let report = self.send(rest, &ApplyOptions { dry_run: true, start: None, ..options.clone() }).await?;
-        let mut paths: Vec<String> = report
-            .problems
-            .iter()
-            .map(|found| entry_path(&[&found.section, &found.name, &found.place]))
-            .collect();
+        let options = ApplyOptions { dry_run: true, start: None, ..options.clone() };
+        let mut report = self.send(rest, &options).await?;
+        let path = |found: &FileProblem| entry_path(&[&found.section, &found.name, &found.place]);
+        let mut paths: BTreeSet<String> = report.problems.iter().map(path).collect();
+        // The hub reports no change of a setting that has a problem, so its other entries are compared separately.
+        if let Some(others) = without_refused(&self.sections, &report.problems) {
+            let whole = (std::mem::replace(&mut self.sections, others), std::mem::take(&mut self.outdated));
+            let second = self.send(rest, &options).await;
+            (self.sections, self.outdated) = whole;
+            report.changes.extend(second?.changes);
+        }
         for Change { section, name, action, fields } in &report.changes {
             if *action == ChangeAction::Create {
-                paths.push(format!("{} (missing)", entry_path(&[section, name])));
+                paths.insert(format!("{} (missing)", entry_path(&[section, name])));
             } else {
                 paths.extend(fields.iter().map(|field| entry_path(&[section, name, &field.place])));
             }
         }
-        Ok(paths)
+        Ok(paths.into_iter().collect())
     }
 
     async fn send(&mut self, rest: &mut Rest, options: &ApplyOptions) -> Result<Report, ApplyError> {
@@ -284,20 +290,35 @@ impl LoadedFile {
         Ok(())
     }
 
-    /// Waits until a node on this machine has written the file's policy keys to its context directory. It skips the policies
-    /// among these [`LoadedFile::differences`].
-    pub async fn wait_for_keys(&self, context: &Path, differences: &[String]) {
+    /// Waits until a node on this machine has written the file's policy keys to its context directory. `is_stored` gets the name
+    /// and the primary key of each policy, and says whether the hub has that key.
+    pub async fn wait_for_keys(&self, context: &Path, is_stored: impl Fn(&str, &str) -> bool) {
         let policies = self.sections.get(POLICIES.name).and_then(Value::as_object).into_iter().flatten();
-        let is_applied = |name: &str| {
-            let place = entry_path(&[POLICIES.name, name]);
-            let mut rests = differences.iter().filter_map(|path| path.strip_prefix(&place));
-            !rests.any(|rest| rest.is_empty() || rest.starts_with(['.', ' ']))
-        };
         let keys =
             policies.filter_map(|(name, policy)| Some((name.as_str(), policy["primaryKey"].as_str()?)));
-        let keys: Vec<(&str, &str)> = keys.filter(|(name, _)| is_applied(name)).collect();
+        let keys: Vec<(&str, &str)> = keys.filter(|(name, key)| is_stored(name, key)).collect();
         crate::context_keys::wait(context, &keys).await;
     }
+}
+
+/// The hub settings that have problems, each without its entries that have them.
+fn without_refused(sections: &Map<String, Value>, problems: &[FileProblem]) -> Option<Map<String, Value>> {
+    let mut others = Map::new();
+    for (name, value) in sections {
+        let places = problems.iter().filter(|found| found.section == *name).map(|found| found.place.as_str());
+        let places: Vec<&str> = places.collect();
+        let Some(setting) = fleetline_settings::find(name).filter(|_| !places.is_empty()) else { continue };
+        let is_refused = |entry: &String| {
+            let mut rests = places.iter().filter_map(|place| place.strip_prefix(entry.as_str()));
+            rests.any(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+        };
+        let refused = hub_file::split(setting, value).into_keys().filter(is_refused);
+        let refused: BTreeMap<String, Option<Value>> = refused.map(|entry| (entry, None)).collect();
+        let mut value = value.clone();
+        hub_file::replace_entries(setting, &mut value, &refused);
+        others.insert(name.clone(), value);
+    }
+    (!others.is_empty()).then_some(others)
 }
 
 /// Sends a request, and sorts its errors by whether another attempt can succeed.

@@ -153,7 +153,6 @@ impl Execution<'_> {
         let (devices, name) = (&*self.context.devices, section.documented_name());
         let Some(records) = self.planned.history.writes.get(name) else { return Ok(()) };
         for batch in records.chunks(CLAIMS_AT_ONCE) {
-            self.confirm_caller(section).await?;
             let writes = batch.iter().map(|(key, record)| applied::set(devices, name, key, record.as_ref()));
             for ((key, _), result) in batch.iter().zip(join_all(writes).await) {
                 if let Err(AskError::Hub(HubError::DiskFull(_))) = result {

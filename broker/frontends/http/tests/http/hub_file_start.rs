@@ -143,7 +143,7 @@ async fn an_entry_that_was_dropped_and_listed_again_is_created() {
 async fn the_entries_of_a_list_change_one_by_one() {
     let world = world();
     let route = |name: &str, condition: &str| json!({ "name": name, "condition": condition, "endpointNames": ["events"] });
-    let with = |condition| json!({ "routing": { "routes": [route("a", "true"), route("b", "true"), route("c", condition)] } });
+    let with = |condition| json!({ "routing": { "builtIn": "routed", "routes": [route("a", "true"), route("b", "true"), route("c", condition)] } });
     start(&world, &with("true")).await;
     edit(&world, "/hub/settings/routing", |routing| {
         routing["routes"].as_array_mut().unwrap().remove(0);

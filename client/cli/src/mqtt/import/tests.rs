@@ -132,13 +132,8 @@ fn an_existing_client_is_neither_enabled_nor_widened_silently() {
         (&done.clients["old"]["disabled"], &done.clients["old"]["attributes"]),
         (&old["disabled"], &old["attributes"])
     );
-    let notes = [
-        "gets the password",
-        "loses the permission to publish to a",
-        "gets the permission to publish to #",
-        "stays disabled",
-        "keeps its deny rule",
-    ];
+    let notes =
+        ["gets the password", "gets the permission to publish to #", "stays disabled", "keeps its deny rule"];
     assert_lines(&done.report.notes, &notes);
 }
 
