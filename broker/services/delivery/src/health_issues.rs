@@ -42,7 +42,7 @@ async fn measure_one(cluster: &dyn Cluster, progress: &PartitionProgress) -> Res
     Ok(())
 }
 
-/// The streams that keep all records, and have almost reached their size limit in a partition that this node leads.
+/// The streams that refuse records when they are full, and have almost reached their size limit in a partition that this node leads.
 pub(crate) async fn full_streams(cluster: &dyn Cluster) -> Vec<String> {
     let (hub, devices) = (cluster.hub(), cluster.devices());
     let default_bytes = hub.metadata().retention.map_or(u64::MAX, |(_, bytes)| bytes);
@@ -153,7 +153,12 @@ pub(crate) fn paused_by_operator(name: &str) -> Finding {
 }
 
 pub(crate) fn stream_full(name: &str) -> Finding {
-    let what =
-        format!("the stream {name} keeps all records, and a partition has reached 90 % of its size limit");
-    issue("stream-full", name, what, "raise the stream's size limit: a full partition refuses new records")
+    let what = format!(
+        "a partition of the stream {name} has reached 90 % of its size limit, at which it refuses new records"
+    );
+    let todo = format!(
+        "set a larger size with `fleetline stream update {name} --retention-bytes SIZE`; unless the stream keeps all records, it \
+         then deletes its oldest records at that size"
+    );
+    issue("stream-full", name, what, todo)
 }
