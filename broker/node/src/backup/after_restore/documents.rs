@@ -36,8 +36,9 @@ mod tests {
     /// A source file with one of these words reads or writes documents.
     const USES_DOCUMENTS: [&str; 7] =
         ["Table::new", "PutDocument", "AskDocuments", "Once {", "sessions", "Cursor::find", "a document"];
-    /// Texts in such files that look like names of documents, but are media types, actions, topics or settings.
-    const OTHER_NAMES: [&str; 5] = ["application/", "text/", "functions/", "clients/", "function-app/"];
+    /// Texts in such files that look like names of documents, but are media types, actions, topics, links or settings.
+    const OTHER_NAMES: [&str; 6] =
+        ["application/", "text/", "functions/", "clients/", "function-app/", "console/#"];
 
     fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
         for entry in std::fs::read_dir(folder).unwrap() {
