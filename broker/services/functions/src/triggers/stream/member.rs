@@ -196,7 +196,7 @@ impl Member {
         let (sender, stop) = Stop::new();
         let function = self.function.clone();
         let run = async move {
-            let run = Run::run(function.clone(), partition, epoch, member, stop);
+            let run = Box::pin(Run::run(function.clone(), partition, epoch, member, stop));
             (partition, function.app.until_cutoff(run).await.unwrap_or(Ended::Released))
         };
         let run = self.runs.spawn(run);

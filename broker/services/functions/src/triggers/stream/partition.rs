@@ -27,6 +27,7 @@ use fleetline_devices::Op;
 use fleetline_hub::stream::HubError;
 use fleetline_types::{MemberId, PartitionId};
 use fleetline_worker::LogLevel;
+use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use self::ahead::Ahead;
@@ -169,7 +170,7 @@ impl Run {
         match run.take(member, &mut progress).await {
             Ok(()) => tokio::select! {
                 biased;
-                ended = checkpoint.store_during(run.process(progress)) => ended,
+                ended = checkpoint.store_during(Box::pin(run.process(progress))) => ended,
                 () = resending => Ended::Fenced,
             },
             Err(ended) => ended,
@@ -252,7 +253,7 @@ impl Run {
             }
         };
         if ended == Ended::Released {
-            self.store_ahead(progress.ahead).await;
+            Box::pin(self.store_ahead(progress.ahead)).await;
         }
         ended
     }
@@ -265,7 +266,7 @@ impl Run {
             Filled::Skipped(next) => {
                 self.checkpoint.commit(next, Vec::new()).await.map(|_| progress.position = next)
             }
-            Filled::Batch(batch) => self.process_batch(&batch, progress).await,
+            Filled::Batch(batch) => Box::pin(self.process_batch(&batch, progress)).await,
         }
     }
 
@@ -347,8 +348,18 @@ impl Run {
         }
     }
 
-    /// Runs the function for these records, and checks that its outputs fit into an entry.
-    async fn invoke(
+    /// Runs the function for these records, and checks that its outputs fit into an entry. The future is large, and would overflow the
+    /// stack as a part of its many callers.
+    fn invoke<'a>(
+        &'a self,
+        records: &'a [StreamRecord],
+        state: &'a KeyedState,
+        tries: &'a mut Tries,
+    ) -> BoxFuture<'a, Result<Result<Checked, Failure>, Ended>> {
+        Box::pin(self.invoke_and_check(records, state, tries))
+    }
+
+    async fn invoke_and_check(
         &self,
         records: &[StreamRecord],
         state: &KeyedState,

@@ -139,7 +139,7 @@ pub(crate) async fn attempt(
         };
         let outcome = tokio::select! {
             biased;
-            outcome = once(function, job, context, terms) => outcome,
+            outcome = Box::pin(once(function, job, context, terms)) => outcome,
             () = abandoned(function, stop.clone()) => {
                 let text = format!("invocation {} is left to the next version, because it hasn't finished", job.id);
                 core.say(&app.name, &spec.name, LogLevel::Warning, text);

@@ -68,7 +68,7 @@ impl Run {
                 join(self.invoke_in_order(&mut remaining, progress, results), storing).await;
             progress.position = position?;
             if let Some(obstacle) = obstacle? {
-                remaining.resolved = self.resolve(obstacle, &mut remaining, progress).await?;
+                remaining.resolved = Box::pin(self.resolve(obstacle, &mut remaining, progress)).await?;
             }
         }
         Ok(())
