@@ -82,7 +82,7 @@ export function deadLettersOf(element, [name]) {
   const read = async () => {
     const page = await hub.call("GET", `${path}?top=${SHOWN_MAX}`);
     if (isProgressDue || resend?.waiting || page.items.some((/** @type {Letter} */ one) => one.nextAttemptTime)) {
-      resend = (await hub.call("GET", `/hub${endpointPath(name)}/resend`)).resend;
+      resend = (await hub.call("GET", `hub/${endpointPath(name)}/resend`)).resend;
       isProgressDue = false;
     }
     return { ...page, resend };
