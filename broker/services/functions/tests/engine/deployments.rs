@@ -259,7 +259,7 @@ async fn the_log_has_the_stack_trace() {
     }));
     rig.world.send("d", "1");
     deploy(&rig, &reader(""), &[]).await.unwrap();
-    rig.until_processed(GROUP, 1).await;
+    rig.world.until(|| rig.workers.calls() >= 2).await;
     let lines = rig.services[0].logs("app", None, 100).await.unwrap();
     assert!(lines.iter().any(|line| line.message.ends_with("KeyError\ndecoding.py, line 2")), "{lines:?}");
 }

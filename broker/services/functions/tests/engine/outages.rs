@@ -166,7 +166,8 @@ async fn a_success_in_another_partition_makes_a_bad_record_a_dead_letter() {
         assert_eq!((site.letters().await, site.rows("a").len()), (0, 0));
         while site.rows("a").is_empty() {
             site.send(1, &["b1"]);
-            site.until_more_calls(5).await;
+            let calls = site.rig.workers.calls();
+            world.until(|| site.rig.workers.calls() > calls + 5 || !site.rows("a").is_empty()).await;
         }
         assert_eq!(node_of("a bad") == node_of("b1"), nodes == 1);
         assert_eq!((site.letters().await, site.rows("a")), (1, vec!["a2".to_owned()]));

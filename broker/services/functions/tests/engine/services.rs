@@ -114,7 +114,7 @@ async fn an_http_caller_is_told_not_to_repeat_the_rows_beside_a_rejected_row() {
     let storage =
         format!("TableEndpoint=http://{};SharedAccessSignature=sig=x", listener.local_addr().unwrap());
     let script: Script =
-        |request, _| respond(if request.headers().contains_key("if-match") { 404 } else { 204 }, &[], "");
+        |request, _| respond(if request.uri().path() == "/rows" { 204 } else { 404 }, &[], "");
     let server = tokio::spawn(serve(listener, Arc::default(), script));
     let rows = json!([{ "PartitionKey": "a", "RowKey": "r" }, { "PartitionKey": "b", "RowKey": "r", "etag": "W/1" }]);
     let rig = Rig::new(1, 1, handler(move |_, _| outputs(&[("out", rows.clone())])));

@@ -35,6 +35,8 @@ pub(super) struct Lookahead<'a> {
     start: u64,
     /// The records before this offset are sorted into the queues.
     position: u64,
+    /// The highest `position` before a restart.
+    reached: u64,
     is_at_end: bool,
     /// The number of each sender's unprocessed records before `position`.
     counts: HashMap<Bytes, u64>,
@@ -68,6 +70,7 @@ impl<'a> Lookahead<'a> {
             sender,
             start,
             position: start,
+            reached: start,
             is_at_end: false,
             untried: VecDeque::new(),
             doubtful: VecDeque::new(),
@@ -87,7 +90,7 @@ impl<'a> Lookahead<'a> {
 
     /// The end of the records that the search has seen.
     pub(super) fn position(&self) -> u64 {
-        self.position
+        self.position.max(self.reached)
     }
 
     /// The time until following records are offered, unless they are offered already.
@@ -100,7 +103,13 @@ impl<'a> Lookahead<'a> {
         let fresh =
             Lookahead::new(self.function, self.partition, self.sender.clone(), self.start, Duration::ZERO);
         let failed = std::mem::take(&mut self.failed);
-        *self = Lookahead { failed, following_from: self.following_from, looks_far: self.looks_far, ..fresh };
+        *self = Lookahead {
+            failed,
+            reached: self.position(),
+            following_from: self.following_from,
+            looks_far: self.looks_far,
+            ..fresh
+        };
     }
 
     /// Reads until there is an untried witness. Without `waits`, it also returns at the end of the partition. Cancel-safe.

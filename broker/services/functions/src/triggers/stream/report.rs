@@ -50,7 +50,8 @@ impl StreamFunction {
         let reader = ReaderId::new(ReaderKind::Function, &self.origin());
         losses::record(&*self.core.cluster, &reader, partition, missed).await?;
         self.report_error(&format!(
-            "{records} records were deleted or lost before the function processed them"
+            "{records} records of partition {} were deleted or lost before the function processed them",
+            partition.index()
         ));
         Ok(())
     }
