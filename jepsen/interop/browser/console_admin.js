@@ -406,7 +406,8 @@ async function compareFunctions(admin, developer) {
   await developer.getByText('No functions yet').waitFor();
   await runner('deploy', { folder: join(__dirname, '../functions/apps/node_v3'), app: 'shown', settings: { DEVICES: 'none', REALTIME_HUB: 'shown' } });
   await go(admin, 'functions');
-  const headers = (/** @type {Page} */ page) => page.locator('.function > header').allTextContents();
+  // Only the administrator has the button that restarts an app.
+  const headers = (/** @type {Page} */ page) => page.locator('.function > header > :not(button)').allTextContents();
   await developer.locator('.function > header', { hasText: /^hello.*running$/ }).waitFor();
   await until('both see the same functions', async () => isDeepStrictEqual(await headers(developer), await headers(admin)));
   await done(developer);

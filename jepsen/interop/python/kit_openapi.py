@@ -35,6 +35,7 @@ ANNOTATIONS = {
     "contentMediaType",
     "propertyNames",
     "x-order",
+    "x-restriction",
 }
 
 
