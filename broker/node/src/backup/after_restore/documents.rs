@@ -34,8 +34,16 @@ mod tests {
     use super::*;
 
     /// A source file with one of these words reads or writes documents.
-    const USES_DOCUMENTS: [&str; 7] =
-        ["Table::new", "PutDocument", "AskDocuments", "Once {", "sessions", "Cursor::find", "a document"];
+    const USES_DOCUMENTS: [&str; 8] = [
+        "Table::new",
+        "PutDocument",
+        "AskDocuments",
+        "Once {",
+        "sessions",
+        "Cursor::find",
+        "a document",
+        "const REGISTRATIONS_PREFIX",
+    ];
     /// Texts in such files that look like names of documents, but are media types, actions, topics, links or settings.
     const OTHER_NAMES: [&str; 6] =
         ["application/", "text/", "functions/", "clients/", "function-app/", "console/#"];
