@@ -217,11 +217,12 @@ async fn a_running_file_stops_when_its_key_address_or_permission_is_revoked() {
     let policies = world().owner("GET", "/hub/settings/policies", &[], "").await.json();
     let mut reduced = policies.clone();
     reduced["iothubowner"]["actions"] = json!(["!twins/write"]);
+    let reduced = String::from_utf8(migration::todays_form("policies", &reduced)).unwrap();
     let denied = json!({ "ipRules": [{ "mask": "0.0.0.0/0", "allow": false }] });
     for (setting, revoked, cause) in [
         ("policies", policies.to_string().replace(POLICY_KEY, DEVICE_KEY), "the caller is not known"),
         ("access", denied.to_string(), "the caller is not known"),
-        ("policies", reduced.to_string(), "permissions have changed"),
+        ("policies", reduced, "permissions have changed"),
     ] {
         let world = world();
         let sections = json!({ "streams": { "alarms": { "partitions": 1 } }, "devices": { "late": null } });
