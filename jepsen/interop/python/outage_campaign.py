@@ -224,8 +224,7 @@ class Campaign:
         numbers, query = set[int](), ""
         while True:
             page = get(f"/routing/endpoints/{DEAD_LETTER_OWNERS[reader]}/dead-letters{query}")
-            # A list may show only the start of a body.
-            numbers |= {int(item["message"]["bodyText"].split()[1].rstrip(",")) for item in page["items"]}
+            numbers |= {item["message"]["body"]["number"] for item in page["items"]}
             if not page["next"]:
                 return numbers
             query = f"?from={page['next']}"
