@@ -113,10 +113,15 @@ async fn a_rollback_takes_the_partitions_from_a_version_that_hangs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrected_setting_takes_the_partitions_from_an_invocation_that_hangs() {
     let (_release, hangs) = slow();
-    let rig = Rig::new(1, 1, hangs);
+    let (begun, mut has_begun) = watch::channel(false);
+    let reporting: Handler = Arc::new(move |node, function, invocation| {
+        begun.send_replace(true);
+        hangs(node, function, invocation)
+    });
+    let rig = Rig::new(1, 1, reporting);
     rig.world.send("d", "0");
     rig.deploy_with("app", json!([reader(false)]), json!({ "functionTimeout": "00:30:00" })).await;
-    rig.world.until(|| rig.workers.calls() == 1).await;
+    has_begun.changed().await.unwrap();
     *rig.workers.handler.lock() = handler(|_, _| outputs(&[]));
     rig.services[0]
         .set_settings("app", [("DATABASE".to_owned(), "standby".to_owned())].into())
