@@ -44,9 +44,9 @@ pub struct Enrollment {
     /// The twin of a new identity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub initial_twin: Option<InitialTwin>,
-    /// Whether devices may register.
-    #[serde(deserialize_with = "or_default")]
-    pub provisioning_status: ProvisioningStatus,
+    /// Whether devices may register. A request that omits the status keeps the stored status.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub provisioning_status: Option<ProvisioningStatus>,
     /// The policy for a device that registers again.
     #[serde(deserialize_with = "or_default")]
     pub reprovision_policy: ReprovisionPolicy,
@@ -93,7 +93,7 @@ impl Enrollment {
 
     /// Whether devices may register.
     pub fn is_enabled(&self) -> bool {
-        self.provisioning_status == ProvisioningStatus::Enabled
+        self.provisioning_status != Some(ProvisioningStatus::Disabled)
     }
 
     /// The enrollment without its symmetric keys.

@@ -61,9 +61,7 @@ fn listed(enrollment: Enrollment) -> (String, Value) {
 fn requested(value: &Value, stored: Option<&Enrollment>) -> ResourceResult<Enrollment> {
     let mut given: Enrollment = parse("", value)?;
     let Some(stored) = stored else { return Ok(given) };
-    if value.get("provisioningStatus").is_none() {
-        given.provisioning_status = stored.provisioning_status;
-    }
+    given.provisioning_status = given.provisioning_status.or(stored.provisioning_status);
     if let (Some(new), Some(old)) =
         (&mut given.custom_allocation_definition, &stored.custom_allocation_definition)
         && new.webhook_url.is_empty()

@@ -144,7 +144,7 @@ fn follow_newer(restored: &Bytes, newer: Option<&Bytes>) -> Option<(Bytes, &'sta
     let newer = newer.and_then(|newer| codec.decode(newer.clone()).ok());
     let mut kept = restored.clone();
     if newer.as_ref().is_none_or(|newer| !newer.is_enabled()) {
-        kept.provisioning_status = ProvisioningStatus::Disabled;
+        kept.provisioning_status = Some(ProvisioningStatus::Disabled);
     }
     let explanation = match newer {
         Some(newer) => {
@@ -160,7 +160,7 @@ fn follow_newer(restored: &Bytes, newer: Option<&Bytes>) -> Option<(Bytes, &'sta
 fn adopt_newer(newer: &Bytes) -> Option<(Bytes, &'static str)> {
     let codec = Codec::<Enrollment>::json();
     let mut enrollment = codec.decode(newer.clone()).ok()?;
-    enrollment.provisioning_status = ProvisioningStatus::Disabled;
+    enrollment.provisioning_status = Some(ProvisioningStatus::Disabled);
     Some((
         codec.encode(&enrollment),
         "this enrollment was created after the restored backup, and is disabled",

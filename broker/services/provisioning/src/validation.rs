@@ -42,6 +42,9 @@ impl Provisioning {
             if kind == Kind::Group { (None, id) } else { (id, None) };
         given.device_id.take_if(|device| device.is_empty() || kind == Kind::Group);
         given.iot_hub_host_name.take_if(|host| host.is_empty());
+        // An omission must not enable a disabled enrollment.
+        let status = given.provisioning_status.or(stored.and_then(|stored| stored.provisioning_status));
+        given.provisioning_status = Some(status.unwrap_or_default());
         if let Some(device) = &given.device_id {
             check_device_id(device).map_err(|error| DpsError::invalid(format!("deviceId: {error}")))?;
         }

@@ -51,6 +51,26 @@ async fn enrollments_are_changed_by_etag_and_hide_their_keys() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_written_status_enables_a_disabled_enrollment() {
+    let world = World::new();
+    for (collection, field) in COLLECTIONS {
+        let put = format!("PUT /{collection}/plant");
+        let with_status = |status: Value| with(with_keys(KEY), &json!({ "provisioningStatus": status }));
+        assert_eq!(world.ok(&put, &with_keys(KEY)).await["provisioningStatus"], "enabled");
+        world.ok(&put, &with_status("disabled".into())).await;
+        for omitting in [with_keys(KEY), with_status(Value::Null)] {
+            assert_eq!(world.ok(&put, &omitting).await["provisioningStatus"], "disabled");
+        }
+        let bulk =
+            json!({ "mode": "update", "enrollments": [with(with_keys(KEY), &json!({ field: "plant" }))] });
+        assert_eq!(world.ok(&format!("POST /{collection}"), &bulk).await["isSuccessful"], true);
+        let read = world.ok(&format!("GET /{collection}/plant"), &Value::Null).await;
+        assert_eq!(read["provisioningStatus"], "disabled");
+        assert_eq!(world.ok(&put, &with_status("enabled".into())).await["provisioningStatus"], "enabled");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_writer_without_the_right_to_read_keys_gets_none() {
     let world = World::new();
     world.ok("PUT /enrollments/pump", &with_keys(KEY)).await;
