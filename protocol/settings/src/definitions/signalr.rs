@@ -25,7 +25,7 @@ pub const SIGNALR: Setting = Setting::new("realtime", "SignalR hubs: keys, upstr
 }"#,
     )
     .with_check(check_bridges)
-    .with_change_check(check_recipients_stay)
+    .with_change_check(check_limits_stay)
     .verbatim();
 
 const TEXT: Schema = Schema::text(checks::any);
@@ -176,23 +176,51 @@ const FILTER: Schema = object![
     ),
 ];
 
-/// Reports a bridge that has lost its `group` or `user`, because all clients would get its messages.
-fn check_recipients_stay(signalr: &Value, stored: &Value, out: &mut Vec<Problem>) {
-    let is_for_all = |bridge: &Value| !bridge["group"].is_string() && !bridge["user"].is_string();
+/// Reports a bridge that an omission has widened.
+fn check_limits_stay(signalr: &Value, stored: &Value, out: &mut Vec<Problem>) {
     let is_same = |one: &Value, other: &Value| {
         ["source", "hub", "target"].into_iter().all(|field| one[field] == other[field])
     };
     let [new, old] =
         [signalr, stored].map(|value| value["bridges"].as_array().map_or(&[][..], Vec::as_slice));
-    for (index, bridge) in new.iter().enumerate().filter(|(_, bridge)| is_for_all(bridge)) {
-        let is_replaced =
-            |other: &Value| is_same(bridge, other) && !is_for_all(other) && !new.contains(other);
-        if !old.contains(bridge) && old.iter().any(is_replaced) {
-            let text = "without its group or user, this bridge would send to all clients: to do that, remove the bridge, \
-                        and then add it again";
+    for (index, bridge) in new.iter().enumerate().filter(|(_, bridge)| !old.contains(bridge)) {
+        let mut replaced = old.iter().filter(|other| is_same(bridge, other) && !new.contains(other));
+        if let Some(effect) = replaced.find_map(|other| widening(other, bridge)) {
+            let text = format!("{effect}: to do that, remove the bridge, and then add it again");
             out.push(Problem::new(&format!("bridges[{index}]"), text));
         }
     }
+}
+
+/// What a bridge would newly send, because it omits a limit of its former version.
+fn widening(old: &Value, new: &Value) -> Option<&'static str> {
+    let is_for_all = |bridge: &Value| !bridge["group"].is_string() && !bridge["user"].is_string();
+    let sends_whole_body = |bridge: &Value| bridge["fields"][0].is_null();
+    let (before, now) = (conditions(&old["filter"]), conditions(&new["filter"]));
+    if is_for_all(new) && !is_for_all(old) {
+        Some("without its group or user, this bridge would send to all clients")
+    } else if sends_whole_body(new) && !sends_whole_body(old) {
+        Some("without its fields, this bridge would send the whole body")
+    } else if now.len() < before.len() && now.iter().all(|condition| before.contains(condition)) {
+        Some("without a condition of its filter, this bridge would send more records")
+    } else {
+        None
+    }
+}
+
+/// The conditions of a filter, each with its field, its name in that field and its value.
+fn conditions(filter: &Value) -> Vec<(&str, &str, &Value)> {
+    let mut found = Vec::new();
+    for (field, value) in filter.as_object().into_iter().flatten() {
+        match value {
+            Value::Object(named) => {
+                found.extend(named.iter().map(|(name, value)| (field.as_str(), name.as_str(), value)));
+            }
+            Value::Null => {}
+            _ => found.push((field.as_str(), "", value)),
+        }
+    }
+    found
 }
 
 fn check_bridges(signalr: &Value, out: &mut Vec<Problem>) {

@@ -98,7 +98,8 @@ impl Random {
         let signalr = json!({
             "accessKeys": { "primary": POLICY_KEY }, "connectionSecret": POLICY_KEY, "allowedOrigins": self.some(&ORIGINS),
             "internalUpstreams": false, "hubs": { "chat": { "transports": self.some(&TRANSPORTS) } },
-            "bridges": [{ "source": "records", "hub": "chat", "target": "news", self.one(&["group", "user"]): "{deviceId}" }],
+            "bridges": [{ "source": "records", "hub": "chat", "target": "news", self.one(&["group", "user"]): "{deviceId}",
+                          "filter": { "device": "a*", "properties": { "level": "public" }, "body": { "state": "on" } }, "fields": ["x", "y"] }],
         });
         let service = json!({ "url": "https://auth.test", "authority": CA, "revocationSeconds": 30, "cacheSeconds": 0 });
         vec![
@@ -274,6 +275,10 @@ fn permits(settings: &HubSettings) -> BTreeSet<String> {
     permit(signalr["internalUpstreams"] != false, "private upstreams".to_owned());
     for (_, bridge) in members(&signalr["bridges"]) {
         permit(bridge["group"].is_null() && bridge["user"].is_null(), "another device's records".to_owned());
+        for condition in ["/filter/device", "/filter/properties/level", "/filter/body/state"] {
+            permit(bridge.pointer(condition).is_none(), format!("a record that fails {condition}"));
+        }
+        permit(covers(&bridge["fields"], "z"), "another field of a record".to_owned());
     }
     permit(texts(&json("fleet")["updateKeys"]).is_empty(), "unsigned firmware".to_owned());
     permitted
