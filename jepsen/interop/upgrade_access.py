@@ -338,6 +338,7 @@ class Upgrade:
         """Makes each step of the upgrade, and then yields its check."""
         first, *others = self._hub.nodes
         self._restart(first, binary)
+        yield "the upgrade names the converted policies", functools.partial(self._check_notices, binary)
         yield "the same access with one new node", self._compare
         for node in others:
             self._restart(node, binary)
@@ -370,6 +371,11 @@ class Upgrade:
         for number, callers in enumerate(self._callers, 1):
             changed = {cell: now for cell, now in callers.matrix().items() if now != self._matrix[cell]}
             equal(changed, {}, f"the requests that node {number} decides differently")
+
+    def _check_notices(self, binary: str) -> None:
+        command = [binary, "cluster", "upgrade", "--context", self._hub.context]
+        warnings = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+        equal("policies.pair" in warnings, True, f"whether {warnings!r} names the policy pair")
 
     def _check_health(self) -> None:
         command = [self._hub.binary, "cluster", "health", "--json", "--context", self._hub.context]

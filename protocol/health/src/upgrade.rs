@@ -19,7 +19,7 @@ pub const ACCESS_CONVERTED: &str = "access-converted";
 
 /// These entries of an access setting were stored by an earlier release, and `todo` says what has changed for them.
 pub fn access_converted(subject: &str, entries: &[String], todo: &str) -> Finding {
-    let what = format!("the upgrade to release 0.6.0 affects the access of {}", entries.join(", "));
+    let what = format!("the upgrade to release 0.6.0 affects these settings: {}", entries.join(", "));
     let todo = format!("{todo}. After the upgrade is finished, any change of an entry ends its notice");
     Finding { subject: subject.to_owned(), ..Finding::new(ACCESS_CONVERTED, State::Notice, what, todo) }
 }

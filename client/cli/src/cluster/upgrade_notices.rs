@@ -41,6 +41,9 @@ pub(super) async fn print(context: &ContextArgs, admin: &Admin, upgraded: Option
 async fn of_node(admin: &Admin, node: NodeId) -> Result<Vec<Finding>, CliError> {
     let info = admin.metadata().await?.nodes.into_iter().find(|info| info.node == node);
     let info = info.ok_or_else(|| CliError::Failed(format!("node {} is no member", node.0)))?;
+    // The report has the notices of the node's latest health check, and a node that has just started has made no check yet.
+    let (info, checked) = admin.report_of(info, Report::Findings, "findings").await;
+    checked?;
     let (_, report) = admin.report_of(info, Report::Readiness, "readiness").await;
     let Readiness { notices: mut found } =
         serde_json::from_str(&report?).map_err(|error| CliError::Failed(error.to_string()))?;
