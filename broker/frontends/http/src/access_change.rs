@@ -120,9 +120,29 @@ fn extra_devices(one: &DeviceAuthority, other: Option<&DeviceAuthority>) -> Opti
     let covers_all =
         |ca: &DeviceAuthority| ca.devices.is_empty() || ca.devices.iter().any(|pattern| pattern == "*");
     if covers_all(one) {
-        return (!other.is_some_and(covers_all)).then(|| "all devices".to_owned());
+        return match other {
+            None => Some("all devices".to_owned()),
+            Some(other) if covers_all(other) => None,
+            Some(other) => Some(format!("all devices except {}", other.devices.join(" "))),
+        };
     }
     let extra = one.devices.iter().filter(|pattern| other.is_none_or(|other| !other.covers_device(pattern)));
     let extra: Vec<&str> = extra.map(String::as_str).collect();
     (!extra.is_empty()).then(|| format!("the devices {}", extra.join(" ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_narrowed_ca_does_not_lose_the_devices_that_it_keeps() {
+        let [all, plant] = ["*", "plant-*"]
+            .map(|devices| DeviceAuthority::deserialize(json!({ "pem": "", "devices": [devices] })).unwrap());
+        assert_eq!(extra_devices(&all, Some(&plant)).as_deref(), Some("all devices except plant-*"));
+        assert_eq!(extra_devices(&all, None).as_deref(), Some("all devices"));
+        assert_eq!(extra_devices(&plant, Some(&all)), None);
+    }
 }
