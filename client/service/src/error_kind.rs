@@ -105,7 +105,6 @@ pub(crate) fn send_failure(error: &HubError) -> String {
         HubError::Forbidden(_) => Cause::Forbidden,
         HubError::NotFound(_) => Cause::NotFound,
         HubError::Invalid(_) => Cause::Invalid,
-        HubError::DiskFull(text) if is_stream_full(error) => return Cause::DiskFull.attach(text.clone()),
         HubError::DiskFull(_) => Cause::DiskFull,
         _ => return error.to_string(),
     };

@@ -12,6 +12,15 @@ fn named(leader: Option<NodeId>) -> String {
     leader.map_or("and the leader is unknown".to_owned(), |leader| format!("the leader is node {leader}"))
 }
 
+/// A stream at its size limit has the error code of a full disk.
+fn without_room(text: &str) -> String {
+    if text.starts_with("stream-full") {
+        text.to_owned()
+    } else {
+        format!("disk full on the leader, nothing was stored: {text}")
+    }
+}
+
 /// Why a request was not done (or may not have been).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum HubError {
@@ -34,8 +43,8 @@ pub enum HubError {
         /// When to try again.
         retry_after_ms: u64,
     },
-    /// The node's disk is at its reserve; nothing was done.
-    #[error("disk full on the leader, nothing was stored: {0}")]
+    /// The node's disk is at its reserve, or a stream is at its size limit; nothing was done.
+    #[error("{}", without_room(.0))]
     DiskFull(String),
     /// The request was proposed and no answer came: it may have happened once, later, or never.
     #[error("outcome unknown: {0}")]

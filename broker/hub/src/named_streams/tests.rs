@@ -161,4 +161,5 @@ fn a_stream_with_only_a_time_refuses_appends_at_the_size_of_its_hub() {
     let check = |bytes, level| check_room(&streams, PartitionId::of_stream(0, 0), bytes, 1000, level);
     assert!(check(999, 6).is_ok() && check(1000, 5).is_ok());
     assert!(matches!(check(1000, 6), Err(HubError::DiskFull(text)) if text.starts_with("stream-full")));
+    assert!(check(1000, 6).unwrap_err().to_string().starts_with("stream-full: "));
 }
