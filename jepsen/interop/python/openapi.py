@@ -438,6 +438,7 @@ def routing(api: Api) -> None:
     api.call(f"POST /hub{endpoint}/pause", 204, "out")
     api.call(f"POST {endpoint}/resume", 204, "out")
     api.call(f"POST {endpoint}/replay", 200, "out", body={"sinceMs": 0})
+    api.call(f"POST /hub{endpoint}/discard", 200, "out")
     api.call("PUT /hub/settings/routing", 204, body={}, headers=ANY_VERSION)
 
 

@@ -45,6 +45,8 @@ struct Backlog {
     partitions: Vec<PartitionId>,
     records: u64,
     pressure: Pressure,
+    /// Some of the records are before its position, because their senders wait.
+    has_waiting_senders: bool,
 }
 
 /// A reader whose position is before the start of a partition.
@@ -114,6 +116,7 @@ impl HoldWatch {
                 backlog.records += gaps.count(undelivered.max(readable.start)..readable.end);
                 backlog.pressure.is_overdue |= pressure.is_overdue;
                 backlog.pressure.fills_half |= pressure.fills_half;
+                backlog.has_waiting_senders |= undelivered < unread;
             }
         }
         if is_checked {
@@ -131,7 +134,7 @@ impl HoldWatch {
     fn issues_of(&self, previous: &Round, round: &Round) -> Vec<Finding> {
         let streams = self.cluster.hub().streams();
         let mut issues = Vec::new();
-        for (reader, Backlog { partitions, records, pressure }) in &round.backlogs {
+        for (reader, Backlog { partitions, records, pressure, has_waiting_senders }) in &round.backlogs {
             let state = match (pressure.is_overdue, pressure.fills_half) {
                 (true, false) => "beyond the retention time",
                 (true, true) => "beyond the retention time, in more than half of the retention size",
@@ -139,7 +142,8 @@ impl HoldWatch {
             };
             let place = name_partitions(&streams, partitions);
             let what = format!("the reader {reader} holds {records} records of {place} {state}");
-            let todo = format!("the size limit or a short disk would delete them; {}", remedy(reader));
+            let remedy = remedy(reader, *has_waiting_senders);
+            let todo = format!("the size limit or a short disk would delete them; {remedy}");
             issues.push(issue("reader-behind", &reader.to_string(), what, todo));
         }
         for (kind, error) in round.unknown.iter().filter(|(kind, _)| previous.unknown.contains_key(*kind)) {
@@ -154,12 +158,15 @@ impl HoldWatch {
 }
 
 /// How a reader gets going again, and the command that releases its records.
-fn remedy(reader: &ReaderId) -> String {
+fn remedy(reader: &ReaderId, has_waiting_senders: bool) -> String {
     let name = &reader.name;
     let (app, item) = name.split_once('/').unwrap_or((name, ""));
     match reader.kind {
+        ReaderKind::Endpoint if has_waiting_senders => format!(
+            "repair the cause that `fleetline dead-letter list {name}` shows for the waiting senders, or discard them by deleting the endpoint's routes and running `fleetline endpoint delete {name}`"
+        ),
         ReaderKind::Endpoint => format!(
-            "resume the endpoint or repair its destination, or discard them with `fleetline endpoint delete {name}`"
+            "resume the endpoint or repair its destination, or discard them with `fleetline endpoint discard {name}`"
         ),
         ReaderKind::Function => format!(
             "enable or repair the function, or disable it and discard them with `fleetline functions move-checkpoint {app} {item} --to latest`"

@@ -217,7 +217,12 @@ async fn health_names_a_reader_beyond_the_time_or_half_of_the_size() {
     assert_eq!(node.issues().await, ["reader-behind endpoint:db"]);
     let issue = node.services.health_issues()().remove(0);
     assert_eq!(issue.what, "the reader endpoint:db holds 3 records of partition 0 beyond the retention time");
-    assert!(issue.todo.contains("`fleetline endpoint delete db`"), "{}", issue.todo);
+    assert!(issue.todo.contains("`fleetline endpoint discard db`"), "{}", issue.todo);
+
+    world.declare(Some(vec![Reader { earlier: Some(Offset(15)), ..endpoint("db", Start::Earliest) }]));
+    assert_eq!(node.issues().await, ["reader-behind endpoint:db"]);
+    let todo = node.services.health_issues()().remove(0).todo;
+    assert!(todo.contains("waiting senders") && !todo.contains("endpoint discard"), "{todo}");
 
     world.declare(Some(vec![Reader { processed: Some(Offset(21)), ..endpoint("db", Start::Earliest) }]));
     assert!(node.issues().await.is_empty());

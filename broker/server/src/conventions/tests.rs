@@ -40,6 +40,7 @@ const MESSAGE_COMMANDS: &[&str] = &[
     "device modules delete",
     "device simulate",
     "endpoint delete",
+    "endpoint discard",
     "endpoint pause",
     "endpoint replay",
     "endpoint resume",

@@ -60,6 +60,15 @@ impl RestApi for Delivery {
             |delivery, request| Box::pin(endpoint_control::replay(delivery, request)),
         ),
         Endpoint(
+            Route::new(
+                "POST /hub/routing/endpoints/{name}/discard",
+                Action::WriteRoutes,
+                "Discard an endpoint's backlog",
+            )
+            .audited(Kind::Hub, "discard backlog of endpoint"),
+            |delivery, request| Box::pin(endpoint_control::discard(delivery, request)),
+        ),
+        Endpoint(
             Route::new("POST /hub/routing/endpoints/{name}/pause", Action::WriteRoutes, "Pause an endpoint")
                 .audited(Kind::Hub, "pause endpoint"),
             |delivery, request| Box::pin(endpoint_control::pause(delivery, request)),

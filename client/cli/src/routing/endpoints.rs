@@ -1,4 +1,4 @@
-//! `fleetline endpoint …`: defines endpoints, shows their health, and replays, pauses, resumes or skips their messages.
+//! `fleetline endpoint …`: defines endpoints, shows their health, and replays, pauses, resumes, skips or discards their messages.
 
 use std::path::Path;
 use std::time::Duration;
@@ -78,7 +78,7 @@ If the endpoint's backlog begins before that time, the replay starts at the back
     /// Stops the deliveries to an endpoint, for example for maintenance. Its messages wait until you resume it.
     #[command(after_help = "Example:
   fleetline endpoint pause db
-      Messages wait only as long as the retention keeps them.")]
+      Messages wait until the partition reaches its retention size.")]
     Pause {
         /// The endpoint's name.
         name: String,
@@ -98,6 +98,17 @@ If the endpoint's backlog begins before that time, the replay starts at the back
     Skip {
         /// The endpoint's name.
         name: String,
+    },
+    /// Discards an endpoint's backlog, so that it continues with new messages.
+    #[command(after_help = "Example:
+  fleetline endpoint discard db
+      Dead letters and the messages of waiting senders stay.")]
+    Discard {
+        /// The endpoint's name.
+        name: String,
+        /// Don't ask.
+        #[arg(long)]
+        yes: bool,
     },
 }
 
@@ -130,6 +141,15 @@ pub(super) async fn execute(rest: &mut Rest, command: EndpointCommand) -> Result
             Ok(format!("resumed the endpoint {name}"))
         }
         EndpointCommand::Skip { name } => skip_result(&name, &rest.call(post(&name, "skip")).await?.json()?),
+        EndpointCommand::Discard { name, yes } => {
+            if !yes {
+                progress!("The backlog of {name} will not be delivered.");
+                preview::ask()?;
+            }
+            let call = Call::new(Method::POST, &["hub", "routing", "endpoints", &name, "discard"]);
+            let answer = rest.call(call).await?.json()?;
+            Ok(format!("{name} continues with the messages from {}", cell(&answer["startTime"])))
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Replays, pauses, resumes and validates an endpoint, and skips its failing messages.
+//! Replays, pauses, resumes and validates an endpoint, discards its backlog, and skips its failing messages.
 
 use std::sync::Arc;
 
@@ -50,9 +50,19 @@ impl Replay {
 /// `POST /routing/endpoints/{name}/replay`.
 pub(super) async fn replay(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
     let replay: Replay = read_json(&mut request).await?;
+    restart(&delivery, request.params.get("name"), Some(replay)).await
+}
+
+/// `POST /hub/routing/endpoints/{name}/discard`.
+pub(super) async fn discard(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
+    restart(&delivery, request.params.get("name"), None).await
+}
+
+/// Starts a new generation of an endpoint. Without a replay it starts now, and so passes over the backlog.
+async fn restart(delivery: &Delivery, name: &str, replay: Option<Replay>) -> RestResult {
     delivery.cluster.latest_settings().await?;
     let stored = delivery.cluster.setting(ROUTING.name);
-    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    let endpoint = delivery.named_endpoint(name).await?;
     let name = &*endpoint.name;
     let mut value: Value = serde_json::from_slice(&stored.value).map_err(unreadable)?;
     let mut routing = ROUTING.decode(&stored.value).map_err(unreadable)?;
@@ -60,8 +70,13 @@ pub(super) async fn replay(delivery: Arc<Delivery>, mut request: RestRequest) ->
     let mut definition = definition.ok_or_else(|| HubError::NotFound(format!("the endpoint {name}")))?;
 
     let now_ms = delivery.devices.now_ms();
-    let wanted_ms = replay.start_ms(now_ms)?;
-    let start_ms = wanted_ms.min(backlog_start_ms(&delivery, &endpoint, definition.start_ms).await?);
+    let start_ms = match replay {
+        Some(replay) => {
+            let wanted_ms = replay.start_ms(now_ms)?;
+            wanted_ms.min(backlog_start_ms(delivery, &endpoint, definition.start_ms).await?)
+        }
+        None => now_ms.max(definition.start_ms),
+    };
     // A partial window would replace a complete result, or contradict it.
     let start_ms = routing
         .window_ms(name)
@@ -70,7 +85,7 @@ pub(super) async fn replay(delivery: Arc<Delivery>, mut request: RestRequest) ->
     // The stored JSON is changed in place, so that it keeps the fields of later releases.
     value["endpoints"][name]["generation"] = definition.generation.into();
     value["endpoints"][name]["startMs"] = definition.start_ms.into();
-    store(&delivery, ROUTING.name, &value, stored.version).await?;
+    store(delivery, ROUTING.name, &value, stored.version).await?;
     Ok(json_response(StatusCode::OK, &json!({ "startTime": format_time(start_ms) })))
 }
 

@@ -48,3 +48,32 @@ async fn an_endpoint_keeps_its_backlog_without_its_route_until_it_is_deleted() {
     world.configure(json!({}));
     assert_eq!(readers(&world, PartitionId(0)).await, []);
 }
+
+#[tokio::test(start_paused = true)]
+async fn discarding_a_backlog_releases_its_records_and_keeps_the_dead_letters() {
+    let (world, mock) = start(one_by_one(), 1);
+    mock.fail_on("bad", Failure::refused("malformed"));
+    send_all(&world.hub, "d", &["bad", "1"]);
+    mock.expect(&["1"]).await;
+    until(async || parked(&world).await.len() == 1).await;
+    mock.fail_on("", Failure::endpoint("down"));
+    send_all(&world.hub, "d", &["2", "3"]);
+    send(&world.hub, "e", "4");
+    until(async || issues(&world).iter().any(|id| id == "endpoint-failing")).await;
+    let old_groups = world.groups(0).await;
+    world.hub.advance(60_000);
+    let before = TimestampMs(world.hub.now_ms());
+
+    let (status, answer) = world.request(2, "POST", "/hub/routing/endpoints/out/discard", Value::Null).await;
+    assert_eq!(status, 200, "{answer}");
+    let [reader] = &readers(&world, PartitionId(0)).await[..] else { panic!("one reader") };
+    assert!(matches!(reader.start, Start::At(start) if start >= before));
+    assert!(!old_groups.contains(&reader.groups[0]));
+    assert_eq!(reader.earlier, None);
+
+    until(async || !world.groups(0).await.contains(&old_groups[0])).await;
+    mock.accept_all();
+    send(&world.hub, "d", "5");
+    mock.expect(&["1", "5"]).await;
+    assert_eq!(parked(&world).await.len(), 1);
+}

@@ -78,7 +78,7 @@ function actions(name, refresh) {
   };
   const pause = () => formDialog({
     title: `Pause ${name}?`,
-    content: h("p", null, "Its messages wait until you resume it, but only as long as the retention keeps them."),
+    content: h("p", null, "Its messages wait until you resume it, unless a partition reaches its retention size."),
     action: "Pause",
     run: () => hub.call("POST", `hub/${endpointPath(name)}/pause`).then(refresh),
   });
