@@ -26,7 +26,7 @@ const deadLetters = (count) =>
 async function setUp() {
   for (const stream of ['tools-in', 'tools-out']) await fleetline('stream', 'create', stream, '--partitions', '1');
   await fleetline('stream', 'update', 'tools-out', '--retention', '2d');
-  assert.match(await fleetline('stream', 'list'), /^tools-out +1 +2d or /m);
+  assert.match(await fleetline('stream', 'list'), /^tools-out +1 +2d, full at /m);
   await fleetline('endpoint', 'set', 'tools-copy', JSON.stringify({ kind: 'stream', stream: 'tools-out' }));
   await fleetline('endpoint', 'set', 'tools-topic', JSON.stringify({ kind: 'topic', topic: 'tools/${missing}' }));
   await fleetline('route', 'set', 'tools', '--stream', 'tools-in', '--endpoint', 'tools-copy,tools-topic');
