@@ -52,6 +52,7 @@ use crate::durable::is_client;
 use crate::error::FunctionsError;
 use crate::former_rules::Outdated;
 use crate::options::{DEBUGGED_TIMEOUT, LocalOptions, PATH_PREFIX};
+use crate::recent_results::RecentResults;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::{self, Keys, Manifest, Version};
 use crate::storage::unpacked;
@@ -162,6 +163,8 @@ pub(crate) struct App {
     /// What the deployment has recorded about this version.
     pub(crate) stored: StoredApp,
     pub(crate) functions: Vec<Arc<FunctionSpec>>,
+    /// The latest results of each function in this revision.
+    pub(crate) recent: BTreeMap<String, Arc<RecentResults>>,
     /// The bindings that its owner must edit. They are set before the app is hosted.
     pub(crate) outdated: OnceLock<Vec<Outdated>>,
     /// The functions that may have dead letters, including [`StoredApp::former_readers`].
@@ -274,6 +277,7 @@ impl App {
             cutoff: stopped.child_token(),
             stopped,
             workers: TaskTracker::new(),
+            recent: functions.iter().map(|spec| (spec.name.clone(), Arc::default())).collect(),
             functions,
             outdated: OnceLock::new(),
             dead_letter_owners,

@@ -30,11 +30,13 @@ fn numbers(apps: &HostedApps, name: &str) -> AppNumbers {
     let Some(app) = apps.get(name) else { return AppNumbers { revision, ..AppNumbers::default() } };
     let (worker, cold_starts, running) = app.worker_state();
     let mut numbers = AppNumbers { worker, running, cold_starts, revision, ..AppNumbers::default() };
+    numbers.recent_revision = app.revision.clone();
+    numbers.recent =
+        app.recent.iter().map(|(name, recent)| (name.clone(), recent.local.borrow().ages())).collect();
     for spec in &app.functions {
         let stats = app.core.stats(&app.name, &spec.name);
         let positions = stats.positions().into_iter().map(|(partition, offset)| (partition.0, offset.0));
         numbers.positions.insert(spec.name.clone(), positions.collect());
-        numbers.recent.insert(spec.name.clone(), stats.recent.local.borrow().ages());
         numbers.functions.insert(spec.name.clone(), stats.snapshot());
     }
     numbers

@@ -2,6 +2,8 @@
 //!
 //! They show whether a failure belongs to one record or to an outage (`triggers/stream/partition/waiting.rs`). Nodes exchange ages
 //! instead of times, so their clocks needn't agree.
+//!
+//! Each revision of an app has its own results. Nodes switch at different times, and a success of one revision says nothing about another.
 
 use std::time::Duration;
 

@@ -85,6 +85,8 @@ pub(crate) struct AppNumbers {
     pub(crate) positions: BTreeMap<String, Vec<(u32, u64)>>,
     /// For each function, its latest success and recovery.
     pub(crate) recent: BTreeMap<String, ResultAges>,
+    /// The revision that has the results in `recent`.
+    pub(crate) recent_revision: String,
 }
 
 /// A response of [`CONTROL`].

@@ -11,8 +11,6 @@ use metrics::{Counter, Gauge, Histogram};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::recent_results::RecentResults;
-
 /// The first offset that a function hasn't processed, in each of some partitions.
 pub(crate) type Positions = BTreeMap<PartitionId, Offset>;
 
@@ -59,7 +57,6 @@ impl Meters {
 /// Counters of one function on one node.
 #[derive(Debug)]
 pub(crate) struct FunctionStats {
-    pub(crate) recent: RecentResults,
     meters: Meters,
     invocations: AtomicU64,
     failures: AtomicU64,
@@ -80,7 +77,6 @@ pub(crate) struct FunctionStats {
 impl FunctionStats {
     pub(crate) fn new(app: &str, function: &str) -> FunctionStats {
         FunctionStats {
-            recent: RecentResults::default(),
             meters: Meters::register(app, function),
             invocations: AtomicU64::new(0),
             failures: AtomicU64::new(0),

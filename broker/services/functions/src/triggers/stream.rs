@@ -51,6 +51,7 @@ use crate::app::App;
 use crate::bindings::records::StreamRecord;
 use crate::config::spec::{FunctionSpec, StreamKind, StreamTrigger, Trigger};
 use crate::context::Core;
+use crate::recent_results::RecentResults;
 use crate::stats::FunctionStats;
 
 pub(crate) use consumer_group::{GroupNames, group_of, is_group_of_app, private_prefix};
@@ -76,6 +77,7 @@ pub(crate) struct StreamFunction {
     /// A run has found that the function has moved to its private group.
     has_moved: Arc<AtomicBool>,
     pub(crate) stats: Arc<FunctionStats>,
+    recent: Arc<RecentResults>,
 }
 
 impl StreamFunction {
@@ -113,6 +115,7 @@ impl StreamFunction {
             names,
             has_moved: Arc::default(),
             stats: app.core.stats(&app.name, &spec.name),
+            recent: app.recent.get(&spec.name).cloned().unwrap_or_default(),
         }))
     }
 

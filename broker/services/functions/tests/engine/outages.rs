@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use fleetline_functions::FunctionsOptions;
 use fleetline_runtime::Service;
+use fleetline_worker::Invocation;
 use fleetline_workers::WorkerError;
 use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
@@ -150,6 +151,26 @@ async fn a_flapping_outage_makes_no_dead_letter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_single_success_at_the_start_of_a_flapping_outage_makes_no_dead_letter() {
+    for cardinality in ["one", "many"] {
+        // The database answers the witness, and then refuses five more calls.
+        let refusals = AtomicUsize::new(usize::MAX);
+        let site = Site::new((1, 1), NEVER, move |body| {
+            if body == "b1" {
+                refusals.store(5, Ordering::SeqCst);
+                return None;
+            }
+            let refused = refusals.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+            refused.is_ok().then(|| throws("down"))
+        });
+        site.send(0, &["a1", "a2", "b1"]);
+        site.deploy(cardinality, None).await;
+        site.rig.until_processed(GROUP, 1).await;
+        assert_eq!((site.letters().await, site.outputs().join(" ")), (0, "a1 a2 b1".to_owned()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_success_in_another_partition_makes_a_bad_record_a_dead_letter() {
     for nodes in [1, 2] {
         let site = Site::new((nodes, 2), NEVER, |_| None);
@@ -172,6 +193,35 @@ async fn a_success_in_another_partition_makes_a_bad_record_a_dead_letter() {
         assert_eq!(node_of("a bad") == node_of("b1"), nodes == 1);
         assert_eq!((site.letters().await, site.rows("a")), (1, vec!["a2".to_owned()]));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_success_of_another_version_makes_no_dead_letter() {
+    let is_fixed = |invocation: &Invocation| invocation.inputs[0].0 == "fixed";
+    let answer = handler(move |_, call| if is_fixed(call) { outputs(&[]) } else { throws("a bug") });
+    let rig = Rig::with(2, 2, "fake", answer, |options| FunctionsOptions { witness_wait: NEVER, ..options });
+    let site = Site { rig, rows: Arc::default() };
+    let Rig { world, workers, .. } = &site.rig;
+    let deploy = async |parameter: &str| {
+        let trigger = json!({ "type": "eventHubTrigger", "name": parameter, "cardinality": "one", "dataType": "string" });
+        let host = json!({ "extensions": { "eventHubs": { "targetUnprocessedEventThreshold": 1 } } });
+        let archive = site.rig.archive(&json!([{ "name": "f", "bindings": [trigger] }]), &host);
+        site.rig.services[1].deploy("app", archive, Default::default()).await.unwrap();
+    };
+    site.send(0, &["a1", "a2", "a3"]);
+    site.send(1, &["b1", "b2", "b3"]);
+    deploy("broken").await;
+    world.until(|| [1, 2].iter().all(|node| workers.seen.lock().iter().any(|seen| seen.0 == *node))).await;
+    // Node 1 keeps the broken version until its new worker has started.
+    workers.held_node.send_replace(1);
+    deploy("fixed").await;
+    let repaired = || workers.seen.lock().iter().filter(|seen| is_fixed(&seen.2)).count();
+    world.until(|| repaired() >= 3).await;
+    let calls = workers.calls();
+    world.until(|| workers.calls() >= calls + 40 || !world.documents("route/parked/").is_empty()).await;
+    workers.held_node.send_replace(0);
+    site.rig.until_processed(GROUP, 2).await;
+    assert_eq!((site.letters().await, repaired()), (0, 6));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -389,7 +389,7 @@ impl Run {
         if let Err(error) = placement::check(&commit) {
             return Ok(Err(unfit(error.to_string(), share)));
         }
-        stats.recent.succeeded(started, tries.has_failed);
+        self.function.recent.succeeded(started, tries.has_failed);
         let own = commit.changes.ops.into_iter().filter_map(|item| item.op).collect();
         Ok(Ok(Checked { own, share, outside, writes, state: changes }))
     }

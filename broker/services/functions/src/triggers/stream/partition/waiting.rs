@@ -13,7 +13,8 @@
 //! ```
 //!
 //! An outage may come and go. A record that succeeds after a failure shows that, and then [`ROUNDS_WHILE_FLAPPING`] consecutive
-//! rounds are needed. The results of successful witnesses wait for their turn (`ahead`).
+//! rounds are needed. At the start of such an outage, no record has recovered yet, so a single witness needs [`LAST_ATTEMPTS`].
+//! The results of successful witnesses wait for their turn (`ahead`).
 
 use std::time::Duration;
 
@@ -31,6 +32,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// So many witnesses may fail without a pause between them.
 const QUICK_WITNESSES: usize = 8;
 const ROUNDS_WHILE_FLAPPING: u32 = 5;
+/// These attempts replace a missing second witness. Their pauses give other partitions the time to show a recovery.
+const LAST_ATTEMPTS: u32 = 6;
 /// With so many failed witnesses here, the successes of other nodes don't count, because the outage may be this node's.
 const FAILURES_OF_A_NODE: usize = 2;
 /// How often the other nodes are asked for their successes, and how long they may take.
@@ -55,7 +58,7 @@ impl Run {
         progress: &mut Progress,
     ) -> Result<Result<Checked, Failure>, Ended> {
         let function = &*self.function;
-        let (options, results) = (&function.core.options, &function.stats.recent);
+        let (options, results) = (&function.core.options, &*function.recent);
         let (sender, records) = (function.sender_of(record), std::slice::from_ref(record));
         if progress.suspects.is_proven(&sender, record.offset, results) {
             return Ok(Err(failure));
@@ -102,7 +105,8 @@ impl Run {
                     () = stop.stopped() => return Err(Ended::Released),
                 }
                 let witness = lookahead.next_untried();
-                let repeats = match self.try_witness(witness, &mut lookahead, progress).await? {
+                let second = self.try_witness(witness, &mut lookahead, progress).await?;
+                let repeats = match second {
                     Some(false) => {
                         (since, rounds) = (Instant::now(), 0);
                         continue;
@@ -115,6 +119,18 @@ impl Run {
                 };
                 for _ in 0..repeats {
                     try_oldest!();
+                }
+                if second.is_none() && rounds == 0 && !has_waited {
+                    for _ in 0..LAST_ATTEMPTS {
+                        if failure.cause != Cause::Error {
+                            break;
+                        }
+                        if !stop.sleep(options.backoff.0 * 3).await {
+                            return Err(Ended::Released);
+                        }
+                        try_oldest!();
+                    }
+                    self.ask_nodes().await;
                 }
             }
             (since, rounds) = (Instant::now(), rounds + 1);
@@ -199,7 +215,7 @@ impl Run {
 
     /// Returns when an invocation that started after `since` has succeeded in another partition.
     async fn success_elsewhere(&self, since: Instant, asks_nodes: bool) {
-        let results = &self.function.stats.recent;
+        let results = &self.function.recent;
         let mut local = results.local.subscribe();
         let here = async { drop(local.wait_for(|latest| latest.has_succeeded(since)).await) };
         let elsewhere = async {
@@ -224,7 +240,7 @@ impl Run {
 
     /// Learns the latest results of the other nodes, unless another partition has just done that.
     async fn ask_nodes(&self) {
-        let (function, results) = (&self.function, &self.function.stats.recent);
+        let (function, results) = (&self.function, &self.function.recent);
         let cluster = function.core.cluster.as_ref();
         let mut asked = results.asked.lock().await;
         let mut others = cluster.alive().to_vec();
@@ -235,6 +251,7 @@ impl Run {
         let (now, call) = (Instant::now(), PeerCall::Numbers(function.app.name.clone()));
         for (_, answer) in CONTROL.call_each(cluster, others, &call, ASK_INTERVAL).await {
             if let Ok(PeerAnswer::Numbers(numbers)) = answer
+                && numbers.recent_revision == function.app.revision
                 && let Some(ages) = numbers.recent.get(&function.spec.name)
             {
                 results.remote.send_modify(|latest| latest.add(*ages, now));
