@@ -31,7 +31,7 @@ use fleetline_types::Offset;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 use tokio::time::{sleep, timeout};
 
 use self::cursors::Round;
@@ -61,11 +61,14 @@ pub(crate) struct Scheduler {
     parking: Arc<Parking>,
     /// The latest checkpoint that was saved for waiting messages.
     saved: AtomicU64,
+    /// The jobs of queues share this lock, because they can delete only the versions of the documents that they have read.
+    /// Completing those documents takes it alone.
+    sending: RwLock<()>,
 }
 
 impl Scheduler {
     pub(crate) fn new(owner: Arc<dyn Owner>, parking: Arc<Parking>) -> Scheduler {
-        Scheduler { owner, parking, saved: AtomicU64::new(0) }
+        Scheduler { owner, parking, saved: AtomicU64::new(0), sending: RwLock::new(()) }
     }
 
     /// Never returns. A wake-up ends all pauses.

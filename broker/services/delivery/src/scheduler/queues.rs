@@ -64,6 +64,7 @@ impl Scheduler {
     }
 
     async fn send_queue(&self, queue: &Queue, outlet: &Result<Arc<Outlet>, Failure>) -> Result<(), HubError> {
+        let _shared = self.sending.read().await;
         let batch_outputs = outlet.as_ref().map_or(0, |outlet| outlet.limits.batch_outputs);
         let weight = if queue.is_held { batch_outputs.clamp(WEIGHT_MIN, WEIGHT_MAX) } else { WEIGHT_MIN };
         let ids = self.parking.index.lock().first_of(queue, self.passed(outlet), weight);

@@ -74,6 +74,7 @@ impl Scheduler {
     async fn add_outputs(&self) -> Result<(), HubError> {
         let (parking, partition) = (&*self.parking, self.parking.progress.partition);
         let mut scan = PARKED.raw().scan(&*parking.devices, partition, &key_prefix(parking.name()));
+        let _alone = self.sending.write().await;
         while let Some(page) = scan.next_page().await.map_err(hub_error)? {
             for entry in page {
                 let outline: Outline = decode(&entry.key, &entry.value)?;
@@ -88,9 +89,8 @@ impl Scheduler {
 
     async fn add_output(&self, id: ParkedId) -> Result<(), HubError> {
         let Versioned { version, value: Some(parked) } = self.parking.get(id).await? else { return Ok(()) };
-        // A waiting message may be in a call, which could then no longer delete its document. Its next failure completes it.
-        let Some(offset) = parked.offset.filter(|_| parked.next_attempt_ms.is_none()) else { return Ok(()) };
-        let rebuilt = self.owner.rebuild(Offset(offset), &parked.key, false).await?;
+        let Some(offset) = parked.offset else { return Ok(()) };
+        let rebuilt = self.owner.rebuild(Offset(offset), &parked.key, parked.is_held).await?;
         if let Ok([output]) = <[_; 1]>::try_from(parked.outputs(id, &rebuilt.outputs)) {
             let parked = parked.with_output(output);
             if self.parking.fits(&parked) {

@@ -50,6 +50,22 @@ async fn a_large_dead_letter_gets_its_body_when_the_feature_level_rises() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn all_large_messages_of_a_waiting_sender_get_their_bodies_when_the_feature_level_rises() {
+    let (world, mock) = start(one_by_one(), 1);
+    world.hub.release.lock().level = 5;
+    mock.fail_on("bad", Failure::endpoint("404"));
+    let bodies = ["bad1", "bad2", "bad3"].map(|part| part.repeat(25_000));
+    bodies.iter().for_each(|body| send(&world.hub, "d", body));
+    send(&world.hub, "e", "good");
+    until(async || parked(&world).await.len() == 3).await;
+    assert!(parked(&world).await.iter().all(|waiting| waiting["message"].is_null()));
+    world.hub.release.lock().level = 6;
+    until(async || parked(&world).await.iter().all(|waiting| !waiting["message"].is_null())).await;
+    mock.accept_all();
+    mock.expect(&["good", &bodies[0], &bodies[1], &bodies[2]]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_second_request_joins_the_running_resend() {
     let (world, mock) = start(one_by_one(), 2);
     mock.fail_on("", Failure::refused("400"));
