@@ -27,8 +27,8 @@ from harness import namespace  # noqa: E402
 BLOCK = re.compile(r"(<!-- not run by the tests: [^\n]+ -->\s*)?^( *)```(\w+)\n(.*?)^\2```$", re.DOTALL | re.MULTILINE)
 # Blocks in other languages are diagrams, or belong to other tests.
 LANGUAGES = {"sh", "python", "java", "js", "html", "text"}
-# Parts of sample output that differ between runs: text cut off by an ellipsis, IDs, and numbers.
-VARIABLE = re.compile(r"[^\s=]*…|\b(?=[a-f-]*\d)[0-9a-f-]{16,}\b|\d+")
+# Parts of sample output that differ between runs: text cut off by an ellipsis, IDs, sizes, and numbers.
+VARIABLE = re.compile(r"[^\s=]*…|\b(?=[a-f-]*\d)[0-9a-f-]{16,}\b|\d+[MG]iB|\d+")
 # The user and group `nobody`.
 NOBODY = 65534
 # Opens the page at argv[1], and prints its first list item. It first submits argv[2], if any, in its form.
