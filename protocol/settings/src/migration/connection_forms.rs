@@ -143,7 +143,9 @@ mod tests {
 
     #[test]
     fn former_nodes_trust_the_same_cas() {
-        let old = json!({ "old": { "pem": "a", "verified": false, "code": "AB", "devices": [] } }).to_string().into_bytes();
+        let old = json!({ "old": { "pem": "a", "verified": false, "code": "AB", "devices": [] } })
+            .to_string()
+            .into_bytes();
         let mut value = AUTHORITIES.to_json(&old);
         assert_eq!((&value["old"][INACTIVE], &value["old"]["code"]), (&json!(true), &Value::Null));
         value["old"]["crl"] = "c".into();
