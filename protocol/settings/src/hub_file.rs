@@ -19,10 +19,9 @@ use serde_json::{Value, json};
 
 pub use self::difference::{difference, exported};
 pub use self::entries::{merge, replace_entries, split};
-pub use self::report::{
-    Change, ChangeAction, EntryName, ExportPage, Failure, FieldChange, FileProblem, Report,
-};
+pub use self::report::{Change, ChangeAction, EntryName, ExportPage, Failure, FieldChange, Report};
 use crate::migration::FORMER_RULES;
+pub use crate::problem::FileProblem;
 use crate::schema::{Kind, Schema};
 use crate::unknown_fields::{self, Input};
 use crate::{Problem, SETTINGS, Setting};

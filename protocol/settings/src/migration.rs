@@ -33,8 +33,7 @@ pub use self::conversion::{Notice, converted_settings, current, notices, to_stor
 use crate::Problem;
 use crate::definitions::mqtt_bridges::MQTT_BRIDGES;
 use crate::definitions::policies::POLICIES;
-use crate::hub_file::FileProblem;
-use crate::hub_file::apps::FUNCTION_APPS;
+use crate::problem::FileProblem;
 
 /// The name of the stored setting that maps the path of each rewritten field to its former value. Users can't change it.
 pub const MIGRATED: &str = "migrated";
@@ -71,7 +70,7 @@ const CONVERSIONS: &[Conversion] = &[
 const fn app_rule(field: &'static str, kept_as: &'static str) -> Step {
     let edit = "make the edits that the health issues function-binding-outdated and function-paused name, if any, and then \
                 delete this field";
-    Step { section: FUNCTION_APPS.name, field, change: Change::Removed { edit, kept_as } }
+    Step { section: "function-apps", field, change: Change::Removed { edit, kept_as } }
 }
 
 /// A change of one field in the entries of a section.

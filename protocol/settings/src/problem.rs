@@ -1,6 +1,8 @@
-//! A validation error in a setting's value.
+//! A validation error in a setting's value or in a hub file.
 
 use std::fmt;
+
+use serde::{Deserialize, Serialize};
 
 /// A validation error and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,5 +38,25 @@ impl fmt::Display for Problem {
         } else {
             write!(f, "{}: {}", self.place, self.text)
         }
+    }
+}
+
+/// An error in a hub file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileProblem {
+    /// The section.
+    pub section: String,
+    /// The entry. Empty in a hub setting, and for a section as a whole.
+    pub name: String,
+    /// The path inside the entry or the setting, such as `routes[2].condition`.
+    pub place: String,
+    /// A description of the problem.
+    pub text: String,
+}
+
+impl FileProblem {
+    /// A problem of this entry.
+    pub fn new(section: &str, name: &str, Problem { place, text, .. }: Problem) -> FileProblem {
+        FileProblem { section: section.to_owned(), name: name.to_owned(), place, text }
     }
 }

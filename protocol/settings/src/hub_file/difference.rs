@@ -16,7 +16,7 @@ use crate::trusted_ca;
 /// A section's value without the fields that the hub sets, and without the defaults inside its entries.
 pub fn exported(section: &Setting, value: &Value, with_secrets: bool) -> Value {
     let mut value = if with_secrets { value.clone() } else { section.without_keys(value) };
-    section.schema().shorten(&mut value, true);
+    shorten(&section.schema(), &mut value, true);
     value
 }
 
@@ -159,31 +159,28 @@ fn readable(value: &Value) -> Value {
     value.as_str().and_then(trusted_ca::summary).map_or_else(|| value.clone(), Value::from)
 }
 
-impl Schema {
-    /// An omitted top-level field would keep its value instead of getting its default, so it stays.
-    fn shorten(&self, value: &mut Value, is_top: bool) {
-        match (self.kind, value) {
-            (Kind::List { item, .. }, Value::Array(items)) => {
-                items.iter_mut().for_each(|value| item.shorten(value, false));
-            }
-            (Kind::Map { item, .. }, Value::Object(entries)) => {
-                entries.values_mut().for_each(|value| item.shorten(value, false));
-            }
-            (Kind::Object { properties, defaults }, Value::Object(fields)) => {
-                let defaults = defaults();
-                for Property { field, schema } in properties {
-                    let Some(value) = fields.get_mut(field.name) else { continue };
-                    let is_default =
-                        !is_top && !schema.is_required && defaults.get(field.name) == Some(&*value);
-                    if is_default || schema.is_read_only {
-                        fields.remove(field.name);
-                    } else {
-                        schema.shorten(value, false);
-                    }
+/// An omitted top-level field would keep its value instead of getting its default, so it stays.
+fn shorten(schema: &Schema, value: &mut Value, is_top: bool) {
+    match (schema.kind, value) {
+        (Kind::List { item, .. }, Value::Array(items)) => {
+            items.iter_mut().for_each(|value| shorten(item, value, false));
+        }
+        (Kind::Map { item, .. }, Value::Object(entries)) => {
+            entries.values_mut().for_each(|value| shorten(item, value, false));
+        }
+        (Kind::Object { properties, defaults }, Value::Object(fields)) => {
+            let defaults = defaults();
+            for Property { field, schema } in properties {
+                let Some(value) = fields.get_mut(field.name) else { continue };
+                let is_default = !is_top && !schema.is_required && defaults.get(field.name) == Some(&*value);
+                if is_default || schema.is_read_only {
+                    fields.remove(field.name);
+                } else {
+                    shorten(schema, value, false);
                 }
             }
-            _ => {}
         }
+        _ => {}
     }
 }
 

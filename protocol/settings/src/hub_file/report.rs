@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::Problem;
+use crate::problem::FileProblem;
 
 /// The planned or completed changes of applying a file. It contains no secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,26 +24,6 @@ pub struct Report {
     pub outdated: Vec<FileProblem>,
     /// The change at which applying has stopped.
     pub failure: Option<Failure>,
-}
-
-/// An error in a hub file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileProblem {
-    /// The section.
-    pub section: String,
-    /// The entry. Empty in a hub setting, and for a section as a whole.
-    pub name: String,
-    /// The path inside the entry or the setting, such as `routes[2].condition`.
-    pub place: String,
-    /// A description of the problem.
-    pub text: String,
-}
-
-impl FileProblem {
-    /// A problem of this entry.
-    pub fn new(section: &str, name: &str, Problem { place, text, .. }: Problem) -> FileProblem {
-        FileProblem { section: section.to_owned(), name: name.to_owned(), place, text }
-    }
 }
 
 /// The change of one entry.

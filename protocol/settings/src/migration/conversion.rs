@@ -21,7 +21,7 @@ use serde_json::{Map, Value, json};
 
 use super::CONVERSIONS;
 use crate::definitions::policies::OWNER_POLICY;
-use crate::hub_file::FileProblem;
+use crate::problem::FileProblem;
 use crate::schema::Kind;
 use crate::{LevelRequirement, Problem, Setting};
 

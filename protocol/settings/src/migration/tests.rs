@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::hub_file;
+use crate::hub_file::apps::FUNCTION_APPS;
 
 const MANAGE: &str = "streams/write";
 const SEND: &str = "events/send/action";
