@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fleetline_cluster::retention_size::size_for_disks;
 use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_native::HubError;
 use fleetline_partition::RetentionPolicy;
@@ -29,7 +30,7 @@ pub(crate) fn chosen(state: &ControlState) -> HubRetention {
 pub(crate) fn limits(state: &ControlState) -> (u64, u64) {
     let chosen = chosen(state);
     let bytes = if chosen.follows_disks() {
-        state.size_for_disks().unwrap_or(RETENTION_BYTES_MAX)
+        size_for_disks(state).unwrap_or(RETENTION_BYTES_MAX)
     } else {
         chosen.retention_bytes
     };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_cluster::placement::{Observations, PlacementChange, plan};
-use fleetline_cluster::retention_size::SizePlanner;
+use fleetline_cluster::retention_size::{SizePlanner, size_for_disks};
 use fleetline_cluster::upgrade_delay::{self, Step};
 use fleetline_cluster::{ControlCommand, ControlState};
 use fleetline_env::Clock;
@@ -118,8 +118,8 @@ impl Planner {
         };
         if let Err(error) = self.control.propose(&command).await {
             tracing::debug!(%error, "fitting the retention size to the disks failed and will be retried");
-        } else if let Some(bytes) = self.control.view().size_for_disks()
-            && Some(bytes) != state.size_for_disks()
+        } else if let Some(bytes) = size_for_disks(&self.control.view())
+            && Some(bytes) != size_for_disks(&state)
         {
             tracing::info!(bytes, "the retention size per partition now follows the disks");
         }

@@ -21,19 +21,17 @@ pub(crate) const SETTING: &str = "retention-size";
 /// How long a node must have less space before records are deleted for it. A file that is there briefly then costs no records.
 const SHRINK_AFTER: Duration = Duration::from_secs(60 * 60);
 
-impl ControlState {
-    /// The size per partition that follows the disks, once they have been measured.
-    pub fn size_for_disks(&self) -> Option<u64> {
-        self.words(SETTING).next()?.parse().ok()
-    }
+/// The size per partition that follows the disks, once they have been measured.
+pub fn size_for_disks(state: &ControlState) -> Option<u64> {
+    state.words(SETTING).next()?.parse().ok()
+}
 
-    fn stored_spaces(&self) -> BTreeMap<NodeId, u64> {
-        let parse = |word: &str| {
-            let (node, bytes) = word.split_once(':')?;
-            Some((NodeId(node.parse().ok()?), bytes.parse::<u64>().ok()?))
-        };
-        self.words(SETTING).filter_map(parse).filter(|(node, _)| self.nodes.contains_key(node)).collect()
-    }
+fn stored_spaces(state: &ControlState) -> BTreeMap<NodeId, u64> {
+    let parse = |word: &str| {
+        let (node, bytes) = word.split_once(':')?;
+        Some((NodeId(node.parse().ok()?), bytes.parse::<u64>().ok()?))
+    };
+    state.words(SETTING).filter_map(parse).filter(|(node, _)| state.nodes.contains_key(node)).collect()
 }
 
 /// Whether a partition with `used` bytes is at its retention size, or so close that its next batches reach it.
@@ -77,7 +75,7 @@ impl SizePlanner {
         let sizes =
             spaces.iter().filter_map(|(node, space)| Some(demands.remove(node)?.largest_size(space / 2)));
         let fitting = rounded(sizes.min()?);
-        let size = match state.size_for_disks() {
+        let size = match size_for_disks(state) {
             // A small gain isn't worth an entry.
             Some(size) if (size..size + size / 4).contains(&fitting) => size,
             _ => fitting,
@@ -93,7 +91,7 @@ impl SizePlanner {
         reports: &BTreeMap<NodeId, NodeSpace>,
         now: Duration,
     ) -> BTreeMap<NodeId, u64> {
-        let mut spaces = state.stored_spaces();
+        let mut spaces = stored_spaces(state);
         let earlier = std::mem::take(&mut self.smaller_since);
         for (node, report) in reports.iter().filter(|(node, report)| is_complete(state, **node, report)) {
             let logs: u64 = report.log_bytes.values().sum();
@@ -246,7 +244,7 @@ mod tests {
                 self.apply(&command);
             }
             assert_eq!(self.planner.next_command(&self.state, true, &self.reports, self.now), None);
-            self.state.size_for_disks().map(|size| size / GIB)
+            size_for_disks(&self.state).map(|size| size / GIB)
         }
     }
 
@@ -303,7 +301,7 @@ mod tests {
         assert_eq!(hub.size(), Some(8));
         let command = hub.planner.next_command(&hub.state, false, &hub.reports, hub.now).unwrap();
         hub.apply(&command);
-        assert_eq!(hub.state.size_for_disks(), None);
+        assert_eq!(size_for_disks(&hub.state), None);
         assert_eq!(hub.planner.next_command(&hub.state, false, &hub.reports, hub.now), None);
     }
 }
