@@ -51,13 +51,12 @@ async fn a_large_dead_letter_gets_its_body_when_the_feature_level_rises() {
 
 #[tokio::test(start_paused = true)]
 async fn all_large_messages_of_a_waiting_sender_get_their_bodies_when_the_feature_level_rises() {
-    let (world, mock) = start(one_by_one(), 1);
+    let (world, mock) = start(Limits { call_timeout: Some(Duration::from_secs(1)), ..one_by_one() }, 1);
     world.hub.release.lock().level = 5;
+    sleep(Duration::from_secs(1)).await;
     mock.fail_on("bad", Failure::endpoint("404"));
     let bodies = ["bad1", "bad2", "bad3"].map(|part| part.repeat(25_000));
     bodies.iter().for_each(|body| send(&world.hub, "d", body));
-    // Only a success after the failure shows that the destination is up.
-    until(async || mock.calls() >= 2).await;
     send(&world.hub, "e", "good");
     until(async || parked(&world).await.len() == 3).await;
     assert!(parked(&world).await.iter().all(|waiting| waiting["message"].is_null()));

@@ -53,7 +53,8 @@ async fn an_endpoint_keeps_its_backlog_without_its_route_until_it_is_deleted() {
 async fn discarding_a_backlog_releases_its_records_and_keeps_the_dead_letters() {
     let (world, mock) = start(one_by_one(), 1);
     mock.fail_on("bad", Failure::refused("malformed"));
-    send_all(&world.hub, "d", &["bad", "1"]);
+    send(&world.hub, "other", "bad");
+    send(&world.hub, "d", "1");
     mock.expect(&["1"]).await;
     until(async || parked(&world).await.len() == 1).await;
     mock.fail_on("", Failure::endpoint("down"));
