@@ -57,6 +57,8 @@ async fn all_large_messages_of_a_waiting_sender_get_their_bodies_when_the_featur
     mock.fail_on("bad", Failure::endpoint("404"));
     let bodies = ["bad1", "bad2", "bad3"].map(|part| part.repeat(25_000));
     bodies.iter().for_each(|body| send(&world.hub, "d", body));
+    // Only a success after the failure shows that the destination is up.
+    until(async || mock.calls() >= 2).await;
     send(&world.hub, "e", "good");
     until(async || parked(&world).await.len() == 3).await;
     assert!(parked(&world).await.iter().all(|waiting| waiting["message"].is_null()));
