@@ -69,7 +69,10 @@ def check_names(old: dict[str, str]) -> list[Outcome]:
     promised |= variables_and_targets("\n".join(text for path, text in old.items() if is_page(path)))
     if "fleetline serve --data" not in promised:
         return [Outcome(FAILED, f"{MANUAL}names", "the release's CLI reference can't be read")]
-    missing = [Outcome(FAILED, MANUAL + name, "it is gone") for name in sorted(promised - today)]
+    gone = promised - today
+    # A command that is gone stands for its flags too.
+    causes = [name for name in sorted(gone) if not any(name.startswith(f"{other} ") for other in gone)]
+    missing = [Outcome(FAILED, MANUAL + name, "it is gone") for name in causes]
     return [Outcome(PASSED, f"{MANUAL}{len(promised & today)} names"), *missing]
 
 
