@@ -228,6 +228,8 @@ def https() -> None:
     rows += [row for row in table("firmware") if "`/hub/" in row[0]]
     # Signed URLs have no principal. The cases `workflows.*` test them.
     rows += [row for row in table("workflows") if "signature" not in row[2]]
+    # This request ends the credentials of the device and of its signed URL, so it comes last.
+    rows.sort(key=lambda row: "{device}/revoke-keys" in row[0])
     with all_callers() as (device, callers):
         # An app's own routes have no principal. The cases `functions.*` test their keys.
         problems = [
