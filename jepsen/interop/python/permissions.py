@@ -183,6 +183,9 @@ def check_route(
     """Calls a route with each caller. Returns the differences from the table."""
     request, _, permission, action = row
     method, pattern = request.replace("`", "").replace("any ", "POST ").split()
+    if pattern == "/hub/export":
+        # The manual names these permissions below the table.
+        permission = f"`{WRITE}` + `{SERVICE}` + {permission}"
     values = dict.fromkeys(re.findall(r"{(\w+)}", pattern), "x")
     path = pattern.format_map({**values, "device": device, "module": "m", "file": f"{device}/f"})
     # The invalid filter makes an allowed listener fail at once, instead of streaming.
