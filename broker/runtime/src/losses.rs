@@ -1,5 +1,5 @@
 //! The records that the hub's own [readers](crate::readers) have missed, because of the retention size, a short disk, a deletion
-//! or damage.
+//! or damage. Messages from a reader that the hub has rejected, and can't keep as dead letters, are losses too.
 //!
 //! Each reader has one document for each partition in which it has missed records. All these documents are in the first device
 //! partition, so they outlast a deleted stream. [`LossReport`] shows them until an operator acknowledges them.
@@ -28,7 +28,7 @@ use crate::documents::{Table, hub_error};
 use crate::readers::ReaderId;
 
 const CODEC: Codec<Loss> = Codec::json();
-/// The key is `<partition>/<reader>`.
+/// The key is `<partition>/<reader>`, or `rejected/<reader>`.
 const LOSSES: Table<Loss> = Table::new("losses/", CODEC).ignoring_undecodable();
 /// The partition that has the documents.
 const HOME: PartitionId = PartitionId(0);
@@ -44,6 +44,9 @@ pub const DOCUMENTS: &[DocumentKind] = &[LOSSES.after_restore(AfterRestore::Rewr
 struct Loss {
     reader: String,
     partition: u32,
+    /// It counts rejected messages, which belong to no partition.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_rejected: bool,
     /// The records since the last acknowledgement, and when the first and the last of them were counted.
     records: u64,
     first_ms: u64,
@@ -59,8 +62,13 @@ struct Loss {
 }
 
 impl Loss {
-    fn key(reader: &str, partition: u32) -> String {
-        format!("{partition}/{reader}")
+    fn of(reader: &ReaderId, partition: PartitionId) -> Loss {
+        Loss { reader: reader.to_string(), partition: partition.0, ..Loss::default() }
+    }
+
+    fn key(&self) -> String {
+        let Loss { reader, partition, .. } = self;
+        if self.is_rejected { format!("rejected/{reader}") } else { format!("{partition}/{reader}") }
     }
 
     /// Counts the records of a range that aren't counted yet, and returns their number.
@@ -121,7 +129,7 @@ pub async fn record(
     if gaps.count(missed.clone()) == 0 {
         return Ok(());
     }
-    store(cluster, reader, partition, |loss| loss.add_range(&gaps, &missed, false)).await
+    store(cluster, Loss::of(reader, partition), |loss| loss.add_range(&gaps, &missed, false)).await
 }
 
 /// Stores that messages of one sender are gone from the range of the log in which they waited. That range started at `from`.
@@ -140,7 +148,23 @@ pub async fn record_of_sender(
     if messages == 0 {
         return Ok(());
     }
-    store(cluster, reader, partition, |loss| loss.add_of_sender(sender, from, messages)).await
+    store(cluster, Loss::of(reader, partition), |loss| loss.add_of_sender(sender, from, messages)).await
+}
+
+/// Stores that the hub has rejected messages from a reader, such as the imports of a bridge, and keeps them nowhere. The caller logs
+/// the reasons. No log has these messages, so a repeated call counts them again.
+///
+/// # Errors
+/// The loss may not be stored.
+pub async fn record_rejected(
+    cluster: &dyn Cluster,
+    reader: &ReaderId,
+    messages: u64,
+) -> Result<(), HubError> {
+    if messages == 0 {
+        return Ok(());
+    }
+    store(cluster, Loss { is_rejected: true, ..Loss::of(reader, HOME) }, |_| messages).await
 }
 
 /// Like [`record`], on behalf of a reader that doesn't read. Returns false if the hub's feature level can't store losses yet.
@@ -154,22 +178,22 @@ pub(crate) async fn assume(
         return Ok(false);
     }
     let gaps = cluster.hub().gaps(partition, missed.end).await?;
-    store(cluster, reader, partition, |loss| loss.add_range(&gaps, &missed, true)).await.map(|()| true)
+    store(cluster, Loss::of(reader, partition), |loss| loss.add_range(&gaps, &missed, true))
+        .await
+        .map(|()| true)
 }
 
-/// `add` changes the loss, and returns the number of newly lost records.
+/// `new` stands in for a missing document. `add` changes the loss, and returns the number of newly lost records.
 async fn store(
     cluster: &dyn Cluster,
-    reader: &ReaderId,
-    partition: PartitionId,
+    new: Loss,
     add: impl Fn(&mut Loss) -> u64 + Send + Sync,
 ) -> Result<(), HubError> {
     static LOG: LogLimit = LogLimit::new();
-    let (devices, reader) = (cluster.devices(), reader.to_string());
+    let devices = cluster.devices();
     let mut added = 0;
     let mut change = |stored: Option<&Loss>| {
-        let new = || Loss { reader: reader.clone(), partition: partition.0, ..Loss::default() };
-        let mut loss = stored.cloned().unwrap_or_else(new);
+        let mut loss = stored.unwrap_or(&new).clone();
         added = add(&mut loss);
         if added > 0 {
             loss.last_ms = devices.now_ms();
@@ -181,14 +205,15 @@ async fn store(
         loss
     };
     if devices.supports(Feature::StoredLosses) {
-        let key = Loss::key(&reader, partition.0);
+        let key = new.key();
         let update = LOSSES.update(&*devices, HOME, &key, |stored| Ok::<_, AskError>(Some(change(stored))));
         update.await.map_err(hub_error)?;
     } else {
         change(None);
     }
     if added > 0 {
-        if let Some(suppressed) = LOG.allow(reader.as_str()) {
+        let Loss { reader, partition, is_rejected, .. } = new;
+        if !is_rejected && let Some(suppressed) = LOG.allow(reader.as_str()) {
             tracing::warn!(?reader, %partition, records = added, suppressed, "records were deleted or lost before a reader got them");
         }
         metrics::counter!("fleetline_reader_lost_records_total", "reader" => reader).increment(added);
@@ -227,7 +252,7 @@ mod tests {
         };
         loss.records = loss.add_range(&Gaps::default(), &(Offset(4)..Offset(9)), true);
         loss.records += loss.add_of_sender("a", Offset(2), 1);
-        let put = LOSSES.operation(&Loss::key(&loss.reader, 3), Condition::upsert(), Some(&loss));
+        let put = LOSSES.operation(&loss.key(), Condition::upsert(), Some(&loss));
         assert_eq!((put.name.as_str(), str::from_utf8(&put.value).unwrap()), samples::DOCUMENTS[0]);
     }
 }

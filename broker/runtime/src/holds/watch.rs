@@ -45,7 +45,7 @@ struct Backlog {
     partitions: Vec<PartitionId>,
     records: u64,
     pressure: Pressure,
-    /// Some of the records are before its position, because their senders wait.
+    /// Some of the records are before its position, because their senders wait or their dead letters lack the message.
     has_waiting_senders: bool,
 }
 
@@ -167,6 +167,9 @@ fn remedy(reader: &ReaderId, has_waiting_senders: bool) -> String {
         ),
         ReaderKind::Endpoint => format!(
             "resume the endpoint or repair its destination, or discard them with `fleetline endpoint discard {name}`"
+        ),
+        ReaderKind::Function if has_waiting_senders => format!(
+            "large dead letters need them below feature level 6; raise the level, or resend or delete the dead letters that `fleetline dead-letter list function:{app}.{item}` shows"
         ),
         ReaderKind::Function => format!(
             "enable or repair the function, or disable it and discard them with `fleetline functions move-checkpoint {app} {item} --to latest`"

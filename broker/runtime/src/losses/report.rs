@@ -40,10 +40,35 @@ const ALL_READERS: &str = "*";
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Summary {
     pub(crate) reader: String,
+    /// The records of `partitions`, and the rejected messages.
     pub(crate) records: u64,
     first_ms: u64,
     last_ms: u64,
     partitions: Vec<Share>,
+}
+
+impl Summary {
+    fn issue(&self) -> Finding {
+        let reader = &self.reader;
+        let missed: u64 = self.partitions.iter().map(|share| share.records).sum();
+        let rejected = self.records - missed;
+        let (mut what, mut todo) = (Vec::new(), Vec::new());
+        if missed > 0 {
+            what.push(format!(
+                "the reader {reader} has missed {missed} records, which were deleted or damaged before it got them"
+            ));
+            todo.push("unless a disk was damaged, raise the retention size or add disk space; `fleetline loss list` shows the partitions");
+        }
+        if rejected > 0 {
+            what.push(format!(
+                "the hub has rejected {rejected} messages from {reader}, which have no dead letters"
+            ));
+            todo.push("the log names the rejected messages and the reasons");
+        }
+        let what = format!("{}, most recently at {}", what.join(", and "), format_time(self.last_ms));
+        let todo = format!("{}, and `fleetline loss ack {reader}` ends this issue", todo.join("; "));
+        issue("reader-lost-records", reader, what, todo)
+    }
 }
 
 /// A partition's share of a [`Summary`].
@@ -78,13 +103,16 @@ impl LossReport {
         let streams = self.cluster.hub().streams();
         let mut summaries: BTreeMap<String, Summary> = BTreeMap::new();
         for loss in losses.into_iter().filter(|loss| loss.records > 0) {
-            let Loss { reader, partition, records, first_ms, last_ms, .. } = loss;
+            let Loss { reader, partition, is_rejected, records, first_ms, last_ms, .. } = loss;
             let new =
                 Summary { reader: reader.clone(), records: 0, first_ms, last_ms, partitions: Vec::new() };
             let summary = summaries.entry(reader).or_insert(new);
             summary.records += records;
             summary.first_ms = summary.first_ms.min(first_ms);
             summary.last_ms = summary.last_ms.max(last_ms);
+            if is_rejected {
+                continue;
+            }
             let name = name_partitions(&streams, &[PartitionId(partition)]);
             let place = summary.partitions.partition_point(|share| share.partition < partition);
             summary.partitions.insert(place, Share { partition, name, records });
@@ -118,7 +146,8 @@ impl LossReport {
             if loss.records > 0 && !is_meant {
                 continue;
             }
-            let stays = self.holds.may_exist(&loss.reader, PartitionId(loss.partition)).await;
+            let stays =
+                !loss.is_rejected && self.holds.may_exist(&loss.reader, PartitionId(loss.partition)).await;
             let change = |stored: Option<&Loss>| {
                 Ok::<_, AskError>(match stored {
                     Some(stored) if stored.records > 0 && !is_meant => Some(stored.clone()),
@@ -126,8 +155,7 @@ impl LossReport {
                     _ => None,
                 })
             };
-            let updated =
-                LOSSES.update(&*devices, HOME, &Loss::key(&loss.reader, loss.partition), change).await?;
+            let updated = LOSSES.update(&*devices, HOME, &loss.key(), change).await?;
             acknowledged.extend(updated.before.filter(|_| is_meant));
         }
         self.refresh().await;
@@ -199,16 +227,6 @@ impl Service for LossReport {
         if leading_term(&*self.cluster.devices(), HOME).is_none() {
             return Vec::new();
         }
-        let issue_of = |Summary { reader, records, last_ms, .. }: &Summary| {
-            let what = format!(
-                "the reader {reader} has missed {records} records, which were deleted or damaged before it got them, most recently at {}",
-                format_time(*last_ms)
-            );
-            let todo = format!(
-                "unless a disk was damaged, raise the retention size or add disk space; `fleetline loss list` shows the partitions, and `fleetline loss ack {reader}` ends this issue"
-            );
-            issue("reader-lost-records", reader, what, todo)
-        };
-        self.known.lock().iter().map(issue_of).collect()
+        self.known.lock().iter().map(Summary::issue).collect()
     }
 }

@@ -265,6 +265,21 @@ async fn the_loss_of_a_stopped_reader_is_stored_once_and_stays_until_it_is_ackno
 }
 
 #[tokio::test(start_paused = true)]
+async fn rejected_messages_are_reported_until_they_are_acknowledged() {
+    let world = World::new(Vec::new());
+    let bridge = ReaderId::new(ReaderKind::Bridge, "cloud");
+    for messages in [2, 0, 1] {
+        losses::record_rejected(&*world.hub.node(1), &bridge, messages).await.unwrap();
+    }
+    let node = world.start(1);
+    assert_eq!(node.issues().await, ["reader-lost-records bridge:cloud"]);
+    let text = format!("{:?}", node.report.health_issues());
+    assert!(text.contains("rejected 3 messages") && !text.contains("retention"), "{text}");
+    assert_eq!(node.report.acknowledge("bridge:cloud").await.unwrap()[0].records, 3);
+    assert!(world.hub.devices(PARTITION).documents("losses/", "", 10).unwrap().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn records_that_a_reader_had_in_memory_are_no_loss() {
     let running = |processed| {
         Some(vec![Reader { processed: Some(Offset(processed)), ..endpoint("db", Start::Earliest) }])

@@ -34,7 +34,8 @@ pub(crate) type Opener = Arc<dyn Fn(Context, &EndpointKind) -> Result<Sink, Stri
 #[derive(Clone)]
 pub(crate) enum Target {
     Batches(Arc<Outlet>),
-    Own(Arc<dyn OwnFollower>),
+    /// The outlet takes the parked messages.
+    Own(Arc<dyn OwnFollower>, Arc<Outlet>),
 }
 
 /// The rules and the target of an endpoint that could be opened.
@@ -120,7 +121,10 @@ impl Planner {
         let target = match kept {
             Some(target) => target,
             None => match (self.opener)(Context { data_rules, ..self.context.clone() }, &definition.kind)? {
-                Sink::Own(follower) => Target::Own(follower),
+                Sink::Own(follower) => {
+                    let destination = Arc::clone(&follower);
+                    Target::Own(follower, Arc::new(Outlet::new(destination, 0, self.progress.clone())))
+                }
                 Sink::Batches(destination) => {
                     let outlet = Outlet::new(destination, definition.rate, self.progress.clone());
                     Target::Batches(Arc::new(outlet.with_data_rules(data_rules)))

@@ -195,9 +195,9 @@ pub trait Destination: Send + Sync + 'static {
     }
 }
 
-/// An endpoint that reads partitions and moves their checkpoints itself.
+/// An endpoint that reads partitions and moves their checkpoints itself. Only its parked messages come in batches.
 #[async_trait]
-pub(crate) trait OwnFollower: Send + Sync + 'static {
+pub(crate) trait OwnFollower: Destination {
     /// Follows a partition until it is cancelled, because the term has ended or the endpoint or its routes have changed. While no
     /// route reads the partition, the checkpoint moves without this follower.
     async fn follow(&self, source: Source, checkpoint: Checkpoint);

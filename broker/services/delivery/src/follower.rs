@@ -221,6 +221,9 @@ impl Follower {
         if let Some((follower, source)) = self.own_follower(&plan) {
             drop(turn);
             self.store_progress(cursor).await?;
+            self.courier
+                .parking
+                .pass(cursor.save_limit().map_or(cursor.next, |limit| limit.min(cursor.next)));
             (*slot, self.open) = (None, None);
             tokio::select! {
                 biased;
@@ -284,7 +287,7 @@ impl Follower {
     /// The endpoint's own follower, if it has such a follower and a route reads this partition.
     fn own_follower(&self, plan: &Arc<Plan>) -> Option<(Arc<dyn OwnFollower>, Source)> {
         let pipeline = plan.pipeline.as_ref().ok().filter(|pipeline| pipeline.reads(&self.reader))?;
-        let Target::Own(follower) = &pipeline.target else { return None };
+        let Target::Own(follower, _) = &pipeline.target else { return None };
         let (endpoint, planned) = (self.endpoint.clone(), plan.clone());
         let source = Source {
             reader: self.reader.clone(),

@@ -15,8 +15,6 @@ use metrics::gauge;
 
 use crate::progress::{PartitionProgress, Report};
 
-/// How long messages that couldn't be evaluated are reported.
-const UNCERTAIN_REPORTED_MS: u64 = 60 * 60 * 1000;
 /// How long measuring may take. Partitions that haven't answered by then keep their previous values.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -105,12 +103,6 @@ pub(crate) fn of_endpoint(name: &str, report: &Report, streams: &StreamCatalog, 
         let todo = format!("`fleetline dead-letter list {name}` shows the senders and the reasons");
         issues.push(issue("endpoint-senders-waiting", name, what, todo));
     }
-    if report.has_dropped(now_ms) {
-        let what = format!("{name} has dropped {} messages that the hub can't store", report.dropped);
-        let todo =
-            "the log names their topics and the reasons; this issue ends an hour after the last such message";
-        issues.push(issue("bridge-dropped-messages", name, what, todo));
-    }
     let full = report.partitions.iter().filter(|(_, partition)| partition.is_full());
     let full: Vec<PartitionId> = full.map(|(id, _)| PartitionId(*id)).collect();
     if !full.is_empty() {
@@ -122,14 +114,6 @@ pub(crate) fn of_endpoint(name: &str, report: &Report, streams: &StreamCatalog, 
             "repair the cause that `fleetline dead-letter list {name}` shows and run `fleetline dead-letter resend {name} --all`, or delete dead letters; the waiting messages then continue by themselves"
         );
         issues.push(issue("dead-letters-full", name, what, todo));
-    }
-    if report.last_uncertain_ms.is_some_and(|uncertain_ms| now_ms < uncertain_ms + UNCERTAIN_REPORTED_MS) {
-        let what = format!(
-            "the endpoint {name} couldn't evaluate {} messages, because the history had no room for their routes or twins",
-            report.uncertain
-        );
-        let todo = "resend or delete their dead letters, and don't let routes read twin values that change often; this issue ends an hour after the last such message";
-        issues.push(issue("endpoint-uncertain-messages", name, what, todo));
     }
     if report.sum(|partition| partition.dead_letters) > 0 {
         let what = format!("the endpoint {name} has dead letters");

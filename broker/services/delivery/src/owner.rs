@@ -12,7 +12,6 @@ use fleetline_routes::Output;
 use fleetline_types::Offset;
 
 use crate::call_limits::Outlet;
-use crate::failure::Failure;
 
 /// The outputs of consecutive records.
 #[derive(Default)]
@@ -33,8 +32,8 @@ pub type SendersBefore<'a> = dyn Fn(Offset) -> Vec<String> + Send + Sync + 'a;
 /// The owner of parked messages, in one partition.
 #[async_trait]
 pub trait Owner: Send + Sync + 'static {
-    /// Where messages go; `None` while nothing may be sent. An error is the outcome of each attempt.
-    fn outlet(&self) -> Option<Result<Arc<Outlet>, Failure>>;
+    /// Where messages go; `None` while nothing may be sent.
+    fn outlet(&self) -> Option<Arc<Outlet>>;
 
     /// The outputs of some records from `from` on. Waits up to `wait` if there is no record yet.
     async fn outputs_from(&self, from: Offset, wait: Duration) -> Result<Outputs, HubError>;

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
 use crate::parked::backlog;
+use crate::parked::needed_records::NeededRecords;
 use crate::progress::{Progress, Report};
 use crate::{health_issues, parked};
 
@@ -44,6 +45,7 @@ pub struct OwnerKind {
     cluster: Arc<dyn Cluster>,
     devices: Arc<dyn DeviceHub>,
     memory: Account,
+    needed_records: NeededRecords,
     outboxes: Mutex<BTreeMap<String, Arc<Outbox>>>,
 }
 
@@ -75,8 +77,17 @@ impl OwnerKind {
     ) -> Arc<OwnerKind> {
         let devices = cluster.devices();
         let memory = devices.memory_pool().account(Purpose::Deliveries).share(NODE_BYTES_MAX);
-        let outboxes = Mutex::default();
-        Arc::new(OwnerKind { kind, existing, has_only_dead_letters, cluster, devices, memory, outboxes })
+        let (outboxes, needed_records) = (Mutex::default(), NeededRecords::default());
+        Arc::new(OwnerKind {
+            kind,
+            existing,
+            has_only_dead_letters,
+            cluster,
+            devices,
+            memory,
+            needed_records,
+            outboxes,
+        })
     }
 
     /// Deletes the dead letters of the removed owners whose names start with `prefix`, so that new owners don't get them.
@@ -124,12 +135,12 @@ impl OwnerKind {
         backlog::stored_ranges(&*self.devices, &format!("{}:{name}", self.kind), partition).await
     }
 
-    /// For each owner whose senders' messages wait in a partition's log: the first of those records. This doesn't wake the partition.
+    /// The first record before an owner's position that its waiting messages or dead letters still need.
     ///
     /// # Errors
     /// When the partition doesn't answer.
-    pub async fn first_waiting(&self, partition: PartitionId) -> Result<BTreeMap<String, Offset>, HubError> {
-        backlog::first_offsets(&*self.devices, &format!("{}:", self.kind), partition).await
+    pub async fn first_needed(&self, name: &str, partition: PartitionId) -> Result<Option<Offset>, HubError> {
+        self.needed_records.first(&*self.cluster, &format!("{}:{name}", self.kind), partition).await
     }
 
     /// The outboxes of the existing owners.

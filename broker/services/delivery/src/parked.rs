@@ -10,6 +10,7 @@
 pub(crate) mod backlog;
 mod index;
 mod letters;
+pub(crate) mod needed_records;
 pub(crate) mod recent_senders;
 pub(crate) mod resend;
 pub(crate) mod settlement;
@@ -80,7 +81,7 @@ pub(crate) struct Parked<O = Output> {
     /// The number of the latest [`resend::Resend`] that has included it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     resend: Option<u64>,
-    /// `None` for a large output that was parked below feature level 6. The scheduler adds it later, if the log has its record.
+    /// `None` for a large output that was parked below feature level 6. Retention by time keeps its record until the scheduler adds it.
     pub(crate) output: Option<O>,
 }
 

@@ -28,8 +28,6 @@ const DEAD_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A destination that has accepted a message counts as working for this long.
 const WORKING_MS: u64 = 10_000;
-/// How long the dropped messages of a bridge are reported.
-const DROP_REPORTED_MS: u64 = 60 * 60 * 1000;
 
 /// The part of an endpoint's outage that isn't a partition.
 const SETUP: &str = "setup";
@@ -114,16 +112,12 @@ pub(crate) struct Report {
     pub(crate) delivered: u64,
     pub(crate) delivered_bytes: u64,
     pub(crate) failures: u64,
-    /// Messages that weren't evaluated, because the history had no room for their routes or their twin.
-    pub(crate) uncertain: u64,
-    pub(crate) last_uncertain_ms: Option<u64>,
     /// Matches that were stored after their window had closed.
     pub(crate) late: u64,
     /// Messages that had nothing to store.
     pub(crate) skipped: u64,
     /// Messages that a bridge couldn't import.
     pub(crate) dropped: u64,
-    pub(crate) last_dropped_ms: Option<u64>,
     pub(crate) last_success_ms: Option<u64>,
     /// The time and the reason.
     pub(crate) last_error: Option<(u64, String)>,
@@ -141,12 +135,9 @@ impl Report {
         self.delivered += other.delivered;
         self.delivered_bytes += other.delivered_bytes;
         self.failures += other.failures;
-        self.uncertain += other.uncertain;
-        self.last_uncertain_ms = self.last_uncertain_ms.max(other.last_uncertain_ms);
         self.late += other.late;
         self.skipped += other.skipped;
         self.dropped += other.dropped;
-        self.last_dropped_ms = self.last_dropped_ms.max(other.last_dropped_ms);
         self.last_success_ms = self.last_success_ms.max(other.last_success_ms);
         self.last_error = self.last_error.take().max(other.last_error);
         self.setup = self.setup.take().or(other.setup);
@@ -182,10 +173,6 @@ impl Report {
         since.any(|since_ms| now_ms >= since_ms + UNHEALTHY_AFTER_MS)
     }
 
-    pub(crate) fn has_dropped(&self, now_ms: u64) -> bool {
-        self.last_dropped_ms.is_some_and(|dropped_ms| now_ms < dropped_ms + DROP_REPORTED_MS)
-    }
-
     /// When the oldest record of the backlog was enqueued.
     pub(crate) fn oldest_ms(&self) -> Option<u64> {
         self.partitions.values().filter_map(|partition| partition.oldest_ms).min()
@@ -211,9 +198,7 @@ impl Report {
             Some(outage) if is_dead(outage) => Health::Dead,
             Some(_) => Health::Unhealthy,
             None if self.is_blocked() => Health::Unhealthy,
-            None if self.is_full() || self.has_waiting_senders(now_ms) || self.has_dropped(now_ms) => {
-                Health::Degraded
-            }
+            None if self.is_full() || self.has_waiting_senders(now_ms) => Health::Degraded,
             None if self.last_success_ms.is_some() => Health::Healthy,
             None => Health::Unknown,
         }
@@ -387,10 +372,7 @@ impl Progress {
             );
         }
         counter!("fleetline_routing_dropped_total", "endpoint" => self.name.to_string()).increment(1);
-        let now_ms = self.devices.now_ms();
-        let mut totals = self.totals.lock();
-        totals.dropped += 1;
-        totals.last_dropped_ms = Some(now_ms);
+        self.totals.lock().dropped += 1;
     }
 
     /// Counts and logs a message that has become a dead letter without waiting.
@@ -522,7 +504,7 @@ impl PartitionProgress {
     pub(crate) fn count(&self, selection: &Selection) {
         self.endpoint.count_routes(&selection.counts);
         if selection.uncertain > 0 {
-            self.count_uncertain(selection);
+            self.log_uncertain(selection);
         }
         if selection.late > 0 {
             self.count_late(selection.late);
@@ -559,7 +541,7 @@ impl PartitionProgress {
         endpoint.totals.lock().late += messages;
     }
 
-    fn count_uncertain(&self, selection: &Selection) {
+    fn log_uncertain(&self, selection: &Selection) {
         let endpoint = &self.endpoint;
         if let Some(suppressed) = LOG.allow((&endpoint.name, "uncertain")) {
             tracing::warn!(
@@ -571,10 +553,6 @@ impl PartitionProgress {
                 "messages become dead letters, because the history had no room for their routes or twins"
             );
         }
-        let now_ms = endpoint.devices.now_ms();
-        let mut totals = endpoint.totals.lock();
-        totals.uncertain += selection.uncertain;
-        totals.last_uncertain_ms = Some(now_ms);
     }
 
     /// Asks the follower to park its oldest message, if that message is failing. Returns whether it is.

@@ -12,7 +12,6 @@ use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::readers::{Reader, ReaderKind, Readers};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 
-use crate::parked::backlog;
 use crate::partitions::group_name;
 use crate::route_versions::index::{INDEX, INDEX_KEY};
 use crate::service::Delivery;
@@ -56,17 +55,20 @@ impl Readers for Delivery {
         if routed.is_empty() {
             return Ok(Vec::new());
         }
-        let backlogs = backlog::first_offsets(&*self.devices, "", partition).await?;
         let running = self.running_positions(partition);
         let mut readers = Vec::new();
-        for (name, endpoint) in routing.endpoints.iter().filter(|(name, _)| routed.contains(name)) {
+        for (name, endpoint) in &routing.endpoints {
+            if !routed.contains(name) {
+                continue;
+            }
             // A disabled route may have left windows behind.
             let routes = routing.routes.iter().filter(|route| route.endpoint_names.contains(name));
             let window_ms = routes.filter_map(|route| route.window_ms()).max();
+            let earlier = self.needed_records.first(&*self.cluster, name, partition).await?;
             readers.push(Reader {
                 groups: vec![group_name(name, endpoint.generation)],
                 processed: running.get(name).copied(),
-                earlier: backlogs.get(name).copied(),
+                earlier,
                 lookback: Duration::from_millis(window_ms.unwrap_or(0)),
                 ..Reader::new(name.as_str(), Start::At(TimestampMs(endpoint.start_ms)))
             });

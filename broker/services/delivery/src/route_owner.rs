@@ -13,7 +13,6 @@ use tokio::time::sleep;
 
 use crate::active_endpoint::{ActiveEndpoint, Target};
 use crate::call_limits::Outlet;
-use crate::failure::Failure;
 use crate::owner::{Outputs, Owner};
 use crate::partitions::group_name;
 use crate::route_matching::{Selection, Selector};
@@ -61,14 +60,10 @@ fn outputs_of(page: &Page, selection: Selection) -> Outputs {
 
 #[async_trait]
 impl Owner for RouteOwner {
-    fn outlet(&self) -> Option<Result<Arc<Outlet>, Failure>> {
+    fn outlet(&self) -> Option<Arc<Outlet>> {
         let plan = self.endpoint.usable_plan()?;
-        Some(match &plan.pipeline.as_ref().ok()?.target {
-            Target::Batches(outlet) => Ok(outlet.clone()),
-            Target::Own(_) => {
-                Err(Failure::refused("this kind of endpoint can't resend messages: replay the endpoint"))
-            }
-        })
+        let (Target::Batches(outlet) | Target::Own(_, outlet)) = &plan.pipeline.as_ref().ok()?.target;
+        Some(outlet.clone())
     }
 
     async fn outputs_from(&self, from: Offset, wait: Duration) -> Result<Outputs, HubError> {

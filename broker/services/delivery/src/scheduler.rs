@@ -1,7 +1,7 @@
 //! [`Scheduler`], which delivers the messages of waiting senders and the resent dead letters of one owner in one partition.
 //!
 //! A waiting sender is a cursor into the log (`cursors`). While it fails or is slow, its messages are copied into a queue of
-//! documents, where they outlast retention and operators can list them (`queues`). The queue is sent before the cursor. Both go
+//! documents, where they outlast the retention size and operators can list them (`queues`). The queue is sent before the cursor. Both go
 //! through `dispatch`, as the follower's messages do, and retries share the endpoint's `failure_budget`.
 //!
 //! `failure_budget`, `lane` and `schedule` make the decisions, and do no I/O.
@@ -37,7 +37,6 @@ use tokio::time::{sleep, timeout};
 use self::cursors::Round;
 use self::schedule::Schedule;
 use crate::call_limits::Outlet;
-use crate::failure::Failure;
 use crate::owner::Owner;
 use crate::parked::{Cursor, Parking, Queue};
 
@@ -121,8 +120,7 @@ impl Scheduler {
         let Some(outlet) = self.owner.outlet() else { return (None, PAUSE) };
         let (now_ms, passed) = (self.parking.devices.now_ms(), self.passed(&outlet));
         let progress = &self.parking.progress;
-        // Without a destination, the messages fail as documents.
-        let all_fail = outlet.is_err() || progress.endpoint.gate.is_failing();
+        let all_fail = progress.endpoint.gate.is_failing();
         let index = self.parking.index.lock();
         let (due, next_ms) = index.due(now_ms, passed);
         schedule.set_due(due);
@@ -131,12 +129,8 @@ impl Scheduler {
     }
 
     /// The offset before which waiting messages may be sent.
-    fn passed(&self, outlet: &Result<Arc<Outlet>, Failure>) -> u64 {
-        if outlet.as_ref().is_ok_and(|outlet| outlet.limits.stores_positions) {
-            self.parking.passed()
-        } else {
-            u64::MAX
-        }
+    fn passed(&self, outlet: &Outlet) -> u64 {
+        if outlet.limits.stores_positions { self.parking.passed() } else { u64::MAX }
     }
 
     /// Makes sure that no later leader reads the records before `end` again, if the destination needs that.

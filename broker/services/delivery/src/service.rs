@@ -32,6 +32,7 @@ use crate::destination::{Context, DeliveryOptions};
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
 use crate::owner_kind::OwnerKind;
 use crate::owner_name::split_name;
+use crate::parked::needed_records::NeededRecords;
 use crate::progress::{Progress, Report};
 use crate::route_versions::History;
 use crate::{cleanup, endpoints, follower, health_issues, partitions};
@@ -74,6 +75,7 @@ pub struct Delivery {
     pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) tests: Semaphore,
+    pub(crate) needed_records: NeededRecords,
     options: Arc<DeliveryOptions>,
     opener: Opener,
     memory: Account,
@@ -105,6 +107,7 @@ impl Delivery {
             memory: cluster.devices().memory_pool().account(Purpose::Deliveries).share(NODE_BYTES_MAX),
             cluster,
             tests: Semaphore::new(CONCURRENT_TESTS),
+            needed_records: NeededRecords::default(),
             options: Arc::new(options),
             opener,
             endpoints: Mutex::default(),

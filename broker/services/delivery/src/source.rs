@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use fleetline_hub::stream::HubError;
-use fleetline_routes::{Output, Rules};
+use fleetline_routes::{Output, Position, Rules};
 use fleetline_runtime::cursor::Start;
 use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId};
 use tokio::time::sleep;
 
-use crate::parked::Parking;
+use crate::failure::Unfit;
+use crate::parked::{Parking, sender_of};
 use crate::progress::PartitionProgress;
 use crate::route_matching::{Selection, Selector};
 use crate::route_versions::reader::Reader;
@@ -63,19 +64,25 @@ impl Source {
         }
     }
 
-    /// Stores the outputs that have a defect as dead letters, and removes them from the list. Fails while the budget
-    /// of dead letters is full, so the partition waits.
-    pub(crate) async fn park_defects(&self, outputs: &mut Vec<Output>) -> Result<(), HubError> {
-        for output in outputs.iter() {
-            if let Some(defect) = &output.defect
-                && !self.parking.park(output, defect).await?
-            {
+    /// Parks the outputs that have a defect or whose senders wait, and returns the other outputs. A sender begins to wait when its
+    /// dead letter has no room. Fails if too many senders wait already, so the partition waits.
+    pub(crate) async fn park_undeliverable(&self, mut outputs: Vec<Output>) -> Result<Vec<Output>, HubError> {
+        let mut deliverable = Vec::new();
+        loop {
+            let mut sorted = self
+                .parking
+                .sort(outputs, |output| output.defect.clone().map(Unfit::Refused).map_or(Ok(()), Err));
+            self.parking.store(&sorted.aside, &sorted.verdicts).await?;
+            deliverable.append(&mut sorted.deliver);
+            let Some(first) = sorted.blocked.first() else { return Ok(deliverable) };
+            let (sender, position) = (sender_of(first).into_owned(), Position::before(first));
+            if self.parking.holds(&sender, position) {
                 self.progress.report.lock().is_blocked = true;
                 return Err(HubError::Unavailable("room for a dead letter".to_owned()));
             }
+            self.parking.hold(&sender, position, None);
+            outputs = sorted.blocked;
         }
-        outputs.retain(|output| output.defect.is_none());
-        Ok(())
     }
 
     pub(crate) fn delivered(&self, messages: u64, bytes: u64) {
@@ -83,8 +90,9 @@ impl Source {
         self.progress.recovered();
     }
 
-    /// Reports the first record that hasn't been delivered.
+    /// Reports the first record that is neither delivered nor parked.
     pub(crate) fn advanced(&self, next: Offset) {
+        self.parking.pass(next);
         if self.progress.advanced(next) {
             self.progress.recovered();
         }

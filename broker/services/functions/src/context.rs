@@ -12,6 +12,8 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::named_streams::NamedStream;
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::Hub;
+use fleetline_runtime::losses;
+use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_runtime::retry::Retry;
 use fleetline_types::PartitionId;
 use fleetline_worker::{LogLevel, LogLine};
@@ -218,6 +220,14 @@ impl Core {
         let text = format!("an effect was refused: {reason}");
         self.log_failure(app, function, &text);
         self.say(app, function, LogLevel::Warning, text);
+    }
+
+    /// Stores the loss of rejected outputs that have no dead letters.
+    pub(crate) async fn outputs_lost(&self, app: &str, function: &str, count: usize) {
+        let reader = ReaderId::new(ReaderKind::Function, &format!("{app}/{function}"));
+        if let Err(error) = losses::record_rejected(&*self.cluster, &reader, count as u64).await {
+            tracing::warn!(%reader, count, %error, "the loss of rejected outputs can't be stored");
+        }
     }
 
     pub(crate) fn retry(&self) -> Retry {

@@ -42,13 +42,12 @@ impl Readers for BridgeReaders {
         // The cursors are read first, because a backlog is stored before its cursor moves.
         let mut positions = unconfirmed_positions(&*self.devices, partition).await?;
         positions.retain(|(name, _)| bridges.get(name).is_some_and(|bridge| !bridge.to.is_empty()));
-        let backlogs = self.owners.first_waiting(partition).await?;
-        let readers = positions.into_iter().map(|(name, next)| Reader {
-            stored: Some(next),
-            earlier: backlogs.get(&name).copied(),
-            ..Reader::new(name.as_str(), Start::Latest)
-        });
-        Ok(readers.collect())
+        let mut readers = Vec::new();
+        for (name, next) in positions {
+            let earlier = self.owners.first_needed(&name, partition).await?;
+            readers.push(Reader { stored: Some(next), earlier, ..Reader::new(name, Start::Latest) });
+        }
+        Ok(readers)
     }
 }
 

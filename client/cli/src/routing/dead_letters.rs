@@ -1,5 +1,6 @@
 //! `fleetline dead-letter …`: lists, resends and deletes the messages that an endpoint has refused.
 
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -41,7 +42,7 @@ pub enum DeadLetterCommand {
     Resend {
         #[command(flatten)]
         selection: Selection,
-        /// Show the progress until the resend has ended, and fail if a message is refused again.
+        /// Show the progress until the resend has ended, and fail if a message is refused again or the endpoint is paused.
         #[arg(long)]
         wait: bool,
     },
@@ -126,21 +127,41 @@ async fn follow_resend(rest: &mut Rest, endpoint: &str, queued: String) -> Resul
         if shown.is_empty() {
             progress!("{queued}");
         }
-        let [total, delivered, refused, waiting] = ["total", "delivered", "refused", "waiting"]
-            .map(|name| answer["resend"][name].as_u64().unwrap_or(0));
-        let state = format!("delivered {delivered} of {total}, refused again {refused}");
-        match (waiting, refused) {
-            (0, 0) => return Ok(state),
-            (0, _) => {
-                let hint = format!("`fleetline dead-letter list {endpoint}` shows the reasons");
-                return Err(CliError::Failed(format!("{state}: {hint}")));
-            }
-            _ if state != shown => progress!("{state}, waiting {waiting}"),
-            _ => {}
+        let state = match resend_state(&answer, endpoint)? {
+            ControlFlow::Break(result) => return Ok(result),
+            ControlFlow::Continue(state) => state,
+        };
+        if state != shown {
+            progress!("{state}");
         }
         shown = state;
         // The hub reads all dead letters for each answer.
         tokio::time::sleep(POLL_INTERVAL.max(started.elapsed() * 4)).await;
+    }
+}
+
+/// Describes the hub's answer about a resend, and tells whether waiting for it goes on.
+fn resend_state(answer: &Value, endpoint: &str) -> Result<ControlFlow<String, String>, CliError> {
+    let [total, delivered, refused, waiting] =
+        ["total", "delivered", "refused", "waiting"].map(|name| answer["resend"][name].as_u64().unwrap_or(0));
+    let state = format!("delivered {delivered} of {total}, refused again {refused}");
+    match (waiting, refused) {
+        (0, 0) => Ok(ControlFlow::Break(state)),
+        (0, _) => Err(CliError::Failed(format!(
+            "{state}: `fleetline dead-letter list {endpoint}` shows the reasons"
+        ))),
+        _ if answer["paused"] == true => {
+            // Bridges and functions are paused only by a restore.
+            let resume = if endpoint.contains(':') {
+                "cluster resume".to_owned()
+            } else {
+                format!("endpoint resume {endpoint}")
+            };
+            Err(CliError::Failed(format!(
+                "{state}, waiting {waiting}: {endpoint} is paused, and the resend continues after `fleetline {resume}`"
+            )))
+        }
+        _ => Ok(ControlFlow::Continue(format!("{state}, waiting {waiting}"))),
     }
 }
 
@@ -162,5 +183,22 @@ async fn act(
     match list(&answer["notFound"]) {
         missing if missing.is_empty() => Ok((answer["count"].as_u64().unwrap_or(0), summary)),
         missing => Err(CliError::Failed(format!("{summary}; not found: {missing}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_for_a_resend_ends_at_a_paused_endpoint() {
+        let state = |waiting: u64, paused: bool| {
+            let resend = json!({ "total": 2, "delivered": 2 - waiting, "refused": 0, "waiting": waiting });
+            resend_state(&json!({ "resend": resend, "paused": paused }), "db")
+        };
+        assert!(state(1, false).unwrap().is_continue());
+        assert!(state(0, true).unwrap().is_break());
+        let error = state(1, true).unwrap_err().to_string();
+        assert!(error.contains("db is paused") && error.contains("endpoint resume db"), "{error}");
     }
 }

@@ -12,6 +12,7 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::status::is_paused;
 use super::{read_json, time};
 use crate::outbox::Outbox;
 use crate::parked::resend::{self, Outcome, READ_RETRIES, StoredLetters, with_ids};
@@ -134,7 +135,10 @@ fn letters_of<'a>(delivery: &'a Delivery, outbox: &'a Outbox) -> StoredLetters<'
 pub(super) async fn resend_progress(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let outbox = delivery.named_outbox(request.params.get("name")).await?;
     let progress = letters_of(&delivery, &outbox).progress().await?;
-    Ok(json_response(StatusCode::OK, &json!({ "resend": progress })))
+    Ok(json_response(
+        StatusCode::OK,
+        &json!({ "resend": progress, "paused": is_paused(&delivery, outbox.name()) }),
+    ))
 }
 
 /// `POST /routing/endpoints/{name}/dead-letters/resend`.

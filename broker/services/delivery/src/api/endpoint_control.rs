@@ -191,7 +191,7 @@ pub(super) async fn validate(delivery: Arc<Delivery>, request: RestRequest) -> R
 pub(super) async fn skip(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let name = delivery.named_outbox(request.params.get("name")).await?.name().to_owned();
     let has_own_follower = |endpoint: Arc<ActiveEndpoint>| {
-        matches!(endpoint.plan().pipeline, Ok(Pipeline { target: Target::Own(_), .. }))
+        matches!(endpoint.plan().pipeline, Ok(Pipeline { target: Target::Own(..), .. }))
     };
     if delivery.endpoint(&name).is_ok_and(has_own_follower) {
         return Err(RestError::invalid(

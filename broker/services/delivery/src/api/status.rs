@@ -142,17 +142,25 @@ async fn losses(delivery: &Delivery) -> Option<BTreeMap<String, u64>> {
     tokio::time::timeout(CALL_TIMEOUT, losses::unacknowledged(&*delivery.devices)).await.ok()?.ok()
 }
 
+/// Whether an operator or a restore has paused an owner.
+pub(super) fn is_paused(delivery: &Delivery, name: &str) -> bool {
+    match split_name(name) {
+        Some(_) => outbound::is_paused(&*delivery.cluster),
+        None => delivery.endpoint(name).is_ok_and(|endpoint| endpoint.is_paused()),
+    }
+}
+
 fn summary(
     delivery: &Delivery,
     name: &str,
     report: &Report,
     losses: Option<&BTreeMap<String, u64>>,
 ) -> Value {
-    let (kind, is_paused) = match (split_name(name), delivery.endpoint(name)) {
-        (Some((kind, _)), _) => (kind, outbound::is_paused(&*delivery.cluster)),
-        (None, Ok(endpoint)) => (endpoint.plan().kind(), endpoint.is_paused()),
+    let kind = match (split_name(name), delivery.endpoint(name)) {
+        (Some((kind, _)), _) => kind,
+        (None, Ok(endpoint)) => endpoint.plan().kind(),
         // It has just been deleted.
-        (None, Err(_)) => ("", false),
+        (None, Err(_)) => "",
     };
     let now_ms = delivery.devices.now_ms();
     let (error_ms, error) =
@@ -162,7 +170,7 @@ fn summary(
         "name": name,
         "kind": kind,
         "health": report.health(now_ms),
-        "paused": is_paused,
+        "paused": is_paused(delivery, name),
         "blocked": report.is_blocked(),
         "matched": report.matched,
         "unmatched": report.unmatched,

@@ -8,6 +8,7 @@
 //! 2. A follower that finds a plan ahead of its checkpoint finishes that plan. A file appears whole or not at all, so the
 //!    plan is finished if its file exists.
 //! 3. A plan takes a name that no file has, so a replay or a restored hub overwrites nothing.
+//! 4. A file lacks the messages of a sender that waits for room in the budget of dead letters. They follow later (`waiting`).
 
 mod encoding;
 mod follower;
@@ -18,6 +19,7 @@ mod storage;
 mod tests;
 pub(super) mod typed_value;
 mod upload;
+mod waiting;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +40,7 @@ use crate::source::Source;
 
 /// The files that a node writes for one endpoint at the same time.
 const UPLOADS_MAX: usize = 2;
+const MINUTE_MS: u64 = 60_000;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 
 /// The latest plan of each endpoint, by the endpoint's name, in the source partition.

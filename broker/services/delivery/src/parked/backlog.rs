@@ -16,7 +16,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::{Codec, Table};
-use fleetline_types::{Offset, PartitionId};
+use fleetline_types::PartitionId;
 use serde::{Deserialize, Serialize};
 
 use super::{ParkedId, key_prefix};
@@ -70,29 +70,6 @@ pub(crate) async fn stored_ranges(
 ) -> Result<BTreeMap<String, Range<u64>>, HubError> {
     let stored = BACKLOGS.scan(devices, partition, &key_prefix(owner)).all().await.map_err(hub_error)?;
     Ok(stored.into_iter().map(|entry| (entry.value.sender, entry.value.offset..entry.value.end)).collect())
-}
-
-/// The first record in the stored backlogs of each owner whose name starts with `prefix`, by the rest of that name. No quorum
-/// confirms the result.
-pub(crate) async fn first_offsets(
-    devices: &dyn DeviceHub,
-    prefix: &str,
-    partition: PartitionId,
-) -> Result<BTreeMap<String, Offset>, HubError> {
-    let mut first = BTreeMap::new();
-    let mut scan = BACKLOGS.scan(devices, partition, prefix).unconfirmed();
-    while let Some(page) = scan.next_page().await.map_err(hub_error)? {
-        for entry in page {
-            let Some((owner, _)) = entry.key.strip_prefix(prefix).and_then(|rest| rest.split_once('/'))
-            else {
-                continue;
-            };
-            let offset = Offset(entry.value.offset);
-            let known = first.entry(owner.to_owned()).or_insert(offset);
-            *known = offset.min(*known);
-        }
-    }
-    Ok(first)
 }
 
 /// Converts the offsets in a document after a restore.

@@ -359,16 +359,23 @@ impl Index {
             || self.letters.get(id).is_some_and(|letter| letter.is_stored)
     }
 
-    /// Whether there is room for one more dead letter. The last letter can exceed the budget, so a letter of any size fits.
-    pub(crate) fn has_room_for_dead(&self) -> bool {
-        self.letters.bytes() < self.budget
+    /// The used part of the budget. Copies take at most half of it. They exceed that half only where they can't be avoided, as with
+    /// the first message of each sender, and must not leave the dead letters without any room then.
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.letters.bytes() + self.held_bytes.min(self.budget / 2)
     }
 
-    /// Whether one more held message can be copied from the log. Copies never keep a dead letter from being stored.
+    /// Whether there is room for one more dead letter. The last letter can exceed the budget, so a letter of any size fits.
+    pub(crate) fn has_room_for_dead(&self) -> bool {
+        self.used_bytes() < self.budget
+    }
+
+    /// Whether one more held message can be copied from the log.
     pub(super) fn has_room_for_held(&self, sender: &str) -> bool {
         self.senders.get(sender).is_none_or(|sender| sender.held.len() < QUEUE_MAX)
             && self.held.len() < COPIES_MAX
-            && self.letters.bytes() + self.held_bytes < self.budget
+            && self.held_bytes < self.budget / 2
+            && self.has_room_for_dead()
     }
 
     /// Makes the sender's backlog include an output. Returns false if too many senders wait already.
@@ -483,17 +490,26 @@ mod tests {
     }
 
     #[test]
-    fn copies_use_only_the_part_of_the_budget_that_dead_letters_leave() {
+    fn copies_and_dead_letters_share_one_budget() {
+        let room = |index: &Index| (index.has_room_for_held("new"), index.has_room_for_dead());
         let mut index = with_budget(10);
-        fill(&mut index, "odd", State::Dead, 4);
-        fill(&mut index, "slow", State::Held, 5);
-        assert_eq!((index.has_room_for_held("new"), index.has_room_for_dead()), (true, true));
+        fill(&mut index, "slow", State::Held, 4);
+        assert_eq!(room(&index), (true, true));
         fill(&mut index, "slow", State::Held, 1);
-        assert_eq!((index.has_room_for_held("new"), index.has_room_for_dead()), (false, true));
-        fill(&mut index, "odd", State::Resent, 6);
-        assert!(!index.has_room_for_dead());
+        fill(&mut index, "odd", State::Dead, 4);
+        assert_eq!(room(&index), (false, true));
+        fill(&mut index, "odd", State::Resent, 1);
+        assert_eq!(room(&index), (false, false));
         index.set(ParkedId::default(), None);
-        assert!(index.has_room_for_dead());
+        assert_eq!(room(&index), (true, true));
+    }
+
+    /// Release 0.5.0 had no such budget.
+    #[test]
+    fn queues_beyond_the_budget_leave_room_for_dead_letters() {
+        let mut index = with_budget(10);
+        fill(&mut index, "slow", State::Held, 30);
+        assert_eq!((index.has_room_for_held("new"), index.has_room_for_dead()), (false, true));
     }
 
     #[test]

@@ -18,7 +18,7 @@ const BUDGET_MAX: u64 = 256 << 20;
 /// A smaller document counts as this many bytes, so the budget also limits the number of letters.
 pub(super) const COUNTED_BYTES_MIN: u64 = 1 << 10;
 
-/// The bytes of dead letters that one owner can have in a partition.
+/// The bytes of dead letters and copied messages that one owner can have in a partition.
 pub(super) fn budget(cluster: &dyn Cluster, partition: PartitionId) -> u64 {
     let settings = cluster.devices().settings();
     let stream = settings.streams().iter().find(|stream| stream.partition_ids().any(|id| id == partition));

@@ -727,7 +727,7 @@ impl Parking {
     fn report(&self) {
         let ((retrying, dead_letters, held_since_ms), bytes, budget) = {
             let index = self.index.lock();
-            (index.counts(), index.letters.bytes(), index.budget)
+            (index.counts(), index.used_bytes(), index.budget)
         };
         let mut report = self.progress.report.lock();
         report.retrying = retrying as u64;

@@ -48,7 +48,7 @@ impl Scheduler {
     }
 
     async fn fill(&self, round: &mut Round) -> Result<(), HubError> {
-        let outlet = self.owner.outlet().and_then(Result::ok);
+        let outlet = self.owner.outlet();
         let wanted = outlet.map_or(0, |outlet| outlet.limits.batch_outputs).max(OUTPUTS_MIN);
         let cursors: Vec<Cursor> = round.parts.iter().map(|(cursor, _)| cursor.clone()).collect();
         let places: BTreeMap<&str, usize> =
@@ -124,7 +124,7 @@ impl Scheduler {
     /// An output that fails becomes a dead letter, or the first message of its sender's queue.
     async fn send_cursor(&self, lane: &mut Lane, end: u64, is_alone: bool) -> Result<(), HubError> {
         let parking = &*self.parking;
-        let Some(Ok(outlet)) = self.owner.outlet().filter(|_| !parking.progress.endpoint.gate.is_failing())
+        let Some(outlet) = self.owner.outlet().filter(|_| !parking.progress.endpoint.gate.is_failing())
         else {
             return Ok(());
         };

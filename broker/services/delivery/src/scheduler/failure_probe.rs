@@ -155,7 +155,7 @@ impl Search<'_> {
             return None;
         }
         let read = log.owner.outputs_from(scan.next, wait).await;
-        let (Ok(page), Some(Ok(outlet))) = (read, log.owner.outlet()) else {
+        let (Ok(page), Some(outlet)) = (read, log.owner.outlet()) else {
             sleep(PAUSE).await;
             return Some(0);
         };
@@ -180,7 +180,7 @@ impl Search<'_> {
     async fn try_sender(&self, scan: &mut Scan, candidate: Candidate, is_urgent: bool) -> Option<u64> {
         let (log, Candidate { sender, offset, .. }) = (self.log, candidate);
         let outputs = log.owner.outputs_from(offset, Duration::ZERO).await.unwrap_or_default().outputs;
-        let pending = log.owner.outlet().and_then(Result::ok).and_then(|outlet| {
+        let pending = log.owner.outlet().and_then(|outlet| {
             let mut own = outputs.into_iter().filter(|output| sender_of(output) == sender);
             let first = own.find(|output| log.is_pending(&outlet, output))?;
             (!log.is_behind_queue(&outlet, &first)).then_some((outlet, first))

@@ -1,7 +1,5 @@
 //! Serves the queues of documents: the copied messages of a failing or slow sender, and those that were resent or set aside.
 
-use std::sync::Arc;
-
 use fleetline_hub::stream::HubError;
 use fleetline_routes::Output;
 use fleetline_runtime::documents::Versioned;
@@ -63,27 +61,25 @@ impl Scheduler {
         queue
     }
 
-    async fn send_queue(&self, queue: &Queue, outlet: &Result<Arc<Outlet>, Failure>) -> Result<(), HubError> {
+    async fn send_queue(&self, queue: &Queue, outlet: &Outlet) -> Result<(), HubError> {
         let _shared = self.sending.read().await;
-        let batch_outputs = outlet.as_ref().map_or(0, |outlet| outlet.limits.batch_outputs);
+        let batch_outputs = outlet.limits.batch_outputs;
         let weight = if queue.is_held { batch_outputs.clamp(WEIGHT_MIN, WEIGHT_MAX) } else { WEIGHT_MIN };
         let ids = self.parking.index.lock().first_of(queue, self.passed(outlet), weight);
-        if let (true, Ok(outlet), Some(last)) = (queue.is_held, outlet, ids.last()) {
+        if let (true, Some(last)) = (queue.is_held, ids.last()) {
             self.save_checkpoint(outlet, last.offset + 1).await?;
         }
         let items = self.load(ids, queue.is_held).await?;
         let source = if queue.is_held { Source::Waiting } else { Source::Resent };
-        let dispatch = outlet.as_ref().map(|outlet| Dispatch {
-            is_retry: queue.is_retry(),
-            ..Dispatch::new(outlet, &self.parking, source)
-        });
+        let dispatch =
+            Dispatch { is_retry: queue.is_retry(), ..Dispatch::new(outlet, &self.parking, source) };
         let mut changes = Vec::new();
         // Resent messages have no position in the destination, so a failed batch of them could arrive twice.
         let share_lane = |a: &Item, b: &Item| queue.is_held && a.defect().is_none() && b.defect().is_none();
         let groups: Vec<&[Item]> = items.chunk_by(share_lane).collect();
         for group in groups {
             let goes_on = self.send_items(&dispatch, group, &mut changes).await?;
-            if !goes_on || dispatch.as_ref().is_ok_and(|dispatch| Instant::now() >= dispatch.deadline) {
+            if !goes_on || Instant::now() >= dispatch.deadline {
                 break;
             }
         }
@@ -93,17 +89,16 @@ impl Scheduler {
     /// Sends one item, or several items with one output each. Returns whether all of them have left the queue.
     async fn send_items(
         &self,
-        dispatch: &Result<Dispatch<'_>, &Failure>,
+        dispatch: &Dispatch<'_>,
         items: &[Item],
         changes: &mut Vec<Change>,
     ) -> Result<bool, HubError> {
         let mut lane = Lane::new(items.iter().flat_map(|item| item.outputs.clone()).collect());
         let mut done = 0;
         loop {
-            let outcome = match (items[done].defect(), dispatch) {
-                (Some(defect), _) => Err(defect),
-                (None, Err(failure)) => Err(Failure::clone(failure)),
-                (None, Ok(dispatch)) => dispatch.send(&mut lane).await.map_err(|stop| stop.failure),
+            let outcome = match items[done].defect() {
+                Some(defect) => Err(defect),
+                None => dispatch.send(&mut lane).await.map_err(|stop| stop.failure),
             };
             let reached = if items.len() > 1 {
                 lane.finished
@@ -112,9 +107,7 @@ impl Scheduler {
             };
             changes.extend(items[done..reached].iter().map(Item::deletion));
             let Err(failure) = outcome else { return Ok(reached == items.len()) };
-            if let Ok(dispatch) = dispatch {
-                self.overtake(dispatch, &items[reached], &failure).await?;
-            }
+            self.overtake(dispatch, &items[reached], &failure).await?;
             let change = self.failed(&items[reached], &failure);
             let is_waiting = change.parked.as_ref().is_some_and(|parked| parked.next_attempt_ms.is_some());
             changes.push(change);

@@ -181,7 +181,7 @@ async fn a_message_whose_routes_had_no_room_becomes_a_dead_letter() {
         change(&world, routing(json!({ "condition": format!("$body.n < {limit}") }))).await;
     }
     resume(&world, 2, "out").await;
-    until(async || issues(&world) == ["endpoint-uncertain-messages", "dead-letters"]).await;
+    until(async || issues(&world) == ["dead-letters"]).await;
     assert!(parked(&world).await[0]["reason"].to_string().contains("no room for the routes"));
     assert!(mock.received().is_empty());
     post(&world, "dead-letters/resend", json!({ "all": true })).await;

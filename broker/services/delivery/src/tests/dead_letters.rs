@@ -96,6 +96,18 @@ async fn a_second_request_joins_the_running_resend() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_progress_of_a_resend_says_that_its_endpoint_is_paused() {
+    let (world, _mock) = start(Limits::default(), 1);
+    let is_paused = async || {
+        world.request(2, "GET", "/hub/routing/endpoints/out/resend", Value::Null).await.1["paused"] == true
+    };
+    sleep(Duration::from_secs(1)).await;
+    assert!(!is_paused().await);
+    world.request(2, "POST", "/hub/routing/endpoints/out/pause", Value::Null).await;
+    until(async || is_paused().await).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_resend_of_more_letters_than_the_queues_hold_keeps_their_order() {
     let (world, mock) = start(Limits::default(), 1);
     world.configure(routing(json!({ "select": "$body.n AS n" })));

@@ -500,8 +500,8 @@ struct Log {
 
 #[async_trait]
 impl Owner for Log {
-    fn outlet(&self) -> Option<Result<Arc<Outlet>, Failure>> {
-        Some(Ok(self.outlet.clone()))
+    fn outlet(&self) -> Option<Arc<Outlet>> {
+        Some(self.outlet.clone())
     }
 
     async fn outputs_from(&self, from: Offset, _: Duration) -> Result<Outputs, HubError> {

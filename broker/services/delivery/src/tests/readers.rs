@@ -35,6 +35,27 @@ async fn an_endpoint_reads_the_partitions_of_its_routes_before_it_has_started() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_dead_letter_without_its_message_holds_its_record_while_the_log_has_it() {
+    let (world, mock) = start(Limits::default(), 1);
+    world.hub.release.lock().level = 5;
+    mock.fail_on("bad", Failure::refused("413"));
+    let large = "bad".repeat(30_000);
+    send_all(&world.hub, "d", &["bad", &large, "bad", &large, "good"]);
+    mock.expect(&["good"]).await;
+    until(async || world.status("out").await["retrying"] == 0).await;
+    let delivery = Delivery::new(world.hub.node(1), DeliveryOptions::default());
+    let earlier = async || delivery.of_partition(PartitionId(0)).await.unwrap()[0].earlier;
+    until(async || earlier().await == Some(Offset(1))).await;
+    world.hub.trim(0, 2);
+    assert_eq!(earlier().await, Some(Offset(3)));
+
+    world.hub.release.lock().level = 6;
+    assert_eq!(earlier().await, Some(Offset(3)));
+    until(async || earlier().await.is_none()).await;
+    assert_eq!(parked(&world).await[3]["message"]["bodyText"], large);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_endpoint_keeps_its_backlog_without_its_route_until_it_is_deleted() {
     let mock = Mock::new(Limits::default());
     let world = world_with(&mock, 1, 1);

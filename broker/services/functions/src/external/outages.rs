@@ -23,7 +23,6 @@ pub(crate) struct Outages {
     bindings: health::Outages,
     functions: health::Outages,
     waits: health::Outages,
-    outputs: health::Outages,
     /// By `app/function`, with the parts of the trigger.
     triggers: health::Outages,
     /// By `app/function`.
@@ -54,17 +53,6 @@ impl Default for Outages {
                     format!(
                         "`fleetline functions status {app}` shows the last error; repair the service or connect the device, \
                          and the function continues by itself; if it doesn't, run `fleetline functions restart {app}`"
-                    ),
-                )
-            }),
-            outputs: health::Outages::new("function-lost-outputs", |function, _| {
-                let app = function.split('/').next().unwrap_or_default();
-                Description::new(
-                    format!(
-                        "the hub has rejected outputs of the function {function}, which have no dead letters"
-                    ),
-                    format!(
-                        "`fleetline functions logs {app}` says why; this issue ends an hour after the last rejection"
                     ),
                 )
             }),
@@ -121,11 +109,6 @@ impl Outages {
         self.waits.attempts(Subject(app, function))
     }
 
-    /// Records that a rejected output isn't kept anywhere. That is reported for an hour.
-    pub(crate) fn outputs_lost(&self, app: &str, function: &str) {
-        self.outputs.failed_until(format_args!("{app}/{function}"), "", Duration::from_secs(60 * 60));
-    }
-
     /// Records that a part of a stream trigger can't continue, and returns whether that begins an outage.
     pub(crate) fn stalled(&self, app: &str, function: &str, part: impl Display, reason: &str) -> bool {
         self.triggers.part_failed(format_args!("{app}/{function}"), part, reason)
@@ -152,7 +135,6 @@ impl Outages {
         });
         issues.append(&mut functions);
         issues.extend(self.waits.issues());
-        issues.extend(self.outputs.issues());
         issues.extend(self.triggers.issues());
         issues
     }

@@ -147,7 +147,7 @@ async fn invoke(
     let Some(first) = rejected.first() else { return Ok(all) };
     if matches!(spec.trigger, Ok(Trigger::Timer(_))) {
         // A tick has neither a caller nor a poison queue.
-        core.outages.outputs_lost(&app.name, &spec.name);
+        core.outputs_lost(&app.name, &spec.name, rejected.len()).await;
     }
     let reason = format!("the hub has rejected {}: {}", first.describe(), first.reason);
     Err(CallError::OutputRejected(reason))

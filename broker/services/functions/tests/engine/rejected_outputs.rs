@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fleetline_delivery::{Delivery, DeliveryOptions};
 use fleetline_devices::{DeviceKey, Op, OpenSession, SettleCommand};
-use fleetline_runtime::Service;
+use fleetline_runtime::{Service, losses};
 use fleetline_types::PartitionId;
 use serde_json::{Value as Json, json};
 
@@ -379,7 +379,6 @@ async fn the_rejected_output_of_a_timer_is_reported_and_not_retried() {
     };
     hub.rig.world.until(|| (0..2).any(is_done)).await;
     assert_eq!(hub.rig.workers.calls(), 1);
-    let is_reported =
-        || hub.rig.services[0].health_issues().iter().any(|issue| issue.id == "function-lost-outputs");
-    hub.rig.world.until(is_reported).await;
+    let lost = losses::unacknowledged(&*hub.rig.services[0].core.devices).await.unwrap();
+    assert_eq!(Vec::from_iter(lost), [("function:app/f".to_owned(), 1)]);
 }

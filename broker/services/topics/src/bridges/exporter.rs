@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_delivery::owners::{
-    Courier, Failure, Outlet, Output, Outputs, Owner, SendersBefore, Turn, Wait,
-};
+use fleetline_delivery::owners::{Courier, Outlet, Output, Outputs, Owner, SendersBefore, Turn, Wait};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::page::Page;
 use fleetline_runtime::retry::Retry;
@@ -72,8 +70,8 @@ impl BridgeOwner {
 
 #[async_trait]
 impl Owner for BridgeOwner {
-    fn outlet(&self) -> Option<Result<Arc<Outlet>, Failure>> {
-        Some(Ok(self.outlet.clone()))
+    fn outlet(&self) -> Option<Arc<Outlet>> {
+        Some(self.outlet.clone())
     }
 
     async fn outputs_from(&self, from: Offset, wait: Duration) -> Result<Outputs, HubError> {

@@ -13,7 +13,9 @@ use std::time::Duration;
 use fleetline_delivery::owners::{Output, Outputs};
 use fleetline_hub::stream::HubError;
 use fleetline_mqtt::{Ack, Packet, PacketId, QoS, encode, reason};
+use fleetline_runtime::losses;
 use fleetline_runtime::page::Page;
+use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge};
 use fleetline_topics::Message;
 use futures::future::BoxFuture;
@@ -445,12 +447,13 @@ impl<'a> Bridge<'a> {
         let mut subscribed = None;
         let mut outdated = Vec::new();
         let received = Instant::now();
-        let importer = Importer {
+        let mut importer = Importer {
             devices: &*self.context.documents.devices,
             placement: &self.context.tails.placement,
             setting: self.setting,
             client: &self.client,
             outbox: &self.exports.outbox,
+            rejected: 0,
             bytes_max: self.context.size_limit.packet_bytes_max(),
             now: self.context.now(),
         };
@@ -497,6 +500,7 @@ impl<'a> Bridge<'a> {
             }
             protocol_error.is_none() && disconnect.is_none()
         })?;
+        let rejected = importer.rejected;
         if let Some(protocol_error) = protocol_error {
             return Err(protocol_error.into());
         }
@@ -512,6 +516,12 @@ impl<'a> Bridge<'a> {
             self.report_refused_filter();
         }
         // If this fails, the remote broker sends the unacknowledged messages again.
+        losses::record_rejected(
+            &*self.context.cluster,
+            &ReaderId::new(ReaderKind::Bridge, self.name),
+            rejected,
+        )
+        .await?;
         for batches in rounds {
             self.writer.append(&*self.context.documents.devices, batches).await?;
         }

@@ -35,6 +35,8 @@ pub(super) struct Importer<'a> {
     pub(super) client: &'a str,
     /// Counts the messages that can't be stored.
     pub(super) outbox: &'a Outbox,
+    /// Their number in this read.
+    pub(super) rejected: u64,
     pub(super) bytes_max: usize,
     pub(super) now: TimestampMs,
 }
@@ -43,7 +45,7 @@ impl Importer<'_> {
     /// Adds a message to its partition's batch in the last round, or in a new round if that batch is full. Returns whether it
     /// was added. After an error, the remote broker has to send the message again.
     pub(super) fn store(
-        &self,
+        &mut self,
         publish: &Publish<'_>,
         defect: Option<&PublishDefect>,
         rounds: &mut Vec<Batches>,
@@ -112,7 +114,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    fn count_dropped(&self, publish: &Publish<'_>, reason: impl Display) {
+    fn count_dropped(&mut self, publish: &Publish<'_>, reason: impl Display) {
+        self.rejected += 1;
         self.outbox.dropped(publish.topic, &format!("the bridge can't import it: {reason}"));
     }
 

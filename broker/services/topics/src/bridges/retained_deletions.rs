@@ -160,7 +160,7 @@ async fn keep_for_bridge(
     Ok(())
 }
 
-/// Lists deletions. Those without room count as the bridge's dropped messages.
+/// Lists deletions. Those without room are logged. The bridge stores their loss when it passes their deleted records.
 async fn add(
     context: &BridgeContext,
     name: &str,

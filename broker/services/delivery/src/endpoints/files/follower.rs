@@ -17,7 +17,7 @@ use super::name::file_name;
 use super::storage::exists;
 use super::typed_value::check_types;
 use super::upload::Upload;
-use super::{FileEndpoint, PLANS, Plan};
+use super::{FileEndpoint, MINUTE_MS, PLANS, Plan};
 use crate::destination::Failure;
 use crate::owner_name::reader_id;
 use crate::parked::settlement::Replayed;
@@ -26,7 +26,6 @@ use crate::source::Source;
 
 const READ_BYTES: u64 = 1 << 20;
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
-const MINUTE_MS: u64 = 60_000;
 
 /// The follower of one endpoint in one partition.
 pub(super) struct FileFollower {
@@ -237,9 +236,9 @@ impl FileFollower {
                 for output in selection.outputs.iter_mut().filter(|output| output.defect.is_none()) {
                     output.defect = check_types(&self.endpoint.setting, output).err();
                 }
-                self.source.park_defects(&mut selection.outputs).await?;
-                self.source.parking.find_replayed(&selection.outputs, &mut replayed);
-                upload.append(std::mem::take(&mut selection.outputs)).await?;
+                let outputs = self.source.park_undeliverable(std::mem::take(&mut selection.outputs)).await?;
+                self.source.parking.find_replayed(&outputs, &mut replayed);
+                upload.append(outputs).await?;
             }
         }
         Ok(replayed)

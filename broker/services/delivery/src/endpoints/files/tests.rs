@@ -210,6 +210,40 @@ async fn a_file_that_was_written_without_its_checkpoint_is_not_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn at_a_full_budget_only_the_failing_sender_waits() {
+    let lake = Lake::new();
+    // The budget has room for one dead letter.
+    *lake.world.hub.reported_retention.lock() = Some((u64::MAX, 10 << 10));
+    let mut setting = routing();
+    setting["routes"][0] = json!({"name": "r", "select": "$body.n AS n", "endpointNames": ["lake"]});
+    lake.world.configure(setting);
+    for body in ["text", r#"{"n":1}"#, "text", r#"{"n":4}"#, r#"{"n":5}"#] {
+        send(&lake.world.hub, "odd", body);
+    }
+    lake.send(&[2]);
+    assert_eq!(lake.wait_for_files(1).await, [vec![1, 2]]);
+    lake.world.fail_over(1, 2);
+    send(&lake.world.hub, "odd", r#"{"n":6}"#);
+    lake.send(&[3]);
+    assert_eq!(lake.wait_for_files(2).await, [vec![1, 2], vec![3]]);
+    let counts = async || {
+        let status = lake.world.status("lake").await;
+        ["retrying", "deadLetters", "lost"].map(|name| status[name].as_u64().unwrap())
+    };
+    until(async || counts().await == [4, 1, 0]).await;
+
+    let all = json!({"all": true});
+    assert_eq!(
+        lake.world.request(2, "POST", "/routing/endpoints/lake/dead-letters/delete", all).await.0,
+        200
+    );
+    until(async || counts().await == [0, 1, 0]).await;
+    let mut written = lake.files().concat();
+    written.sort_unstable();
+    assert_eq!(written, [1, 2, 3, 4, 5, 6]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_replay_overwrites_no_file() {
     let lake = Lake::new();
     lake.send(&[1, 2]);

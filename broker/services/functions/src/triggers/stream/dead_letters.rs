@@ -174,8 +174,8 @@ impl Log {
 
 #[async_trait]
 impl Owner for Log {
-    fn outlet(&self) -> Option<Result<Arc<Outlet>, Failure>> {
-        Some(Ok(self.outlet.clone()))
+    fn outlet(&self) -> Option<Arc<Outlet>> {
+        Some(self.outlet.clone())
     }
 
     /// The courier asks only for waiting senders, and a function has none.

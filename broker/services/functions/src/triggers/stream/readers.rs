@@ -18,6 +18,7 @@ use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::former_rules;
 use crate::hosting::HostedApps;
+use crate::ids::dead_letter_owner;
 use crate::storage::app_store::AppStore;
 use crate::storage::manifest::{self, Manifest, Version};
 
@@ -82,17 +83,22 @@ impl Readers for FunctionReaders {
         let mut readers = Vec::new();
         for app in self.current_apps().await? {
             for spec in &app.functions {
-                if spec.trigger.is_err() {
-                    readers.push(stopped_reader(&app, spec));
+                let reader = if spec.trigger.is_err() {
+                    stopped_reader(&app, spec)
                 } else if let Some(function) = StreamFunction::of(&app, spec)
                     && function.partitions().contains(&partition)
                 {
-                    readers.push(Reader {
+                    Reader {
                         groups: function.groups(),
                         processed: function.stats.positions().get(&partition).copied(),
                         ..Reader::new(function.origin(), function.start())
-                    });
-                }
+                    }
+                } else {
+                    continue;
+                };
+                let owner = dead_letter_owner(&app.name, &spec.name);
+                let earlier = self.core.dead_letters.first_needed(&owner, partition).await?;
+                readers.push(Reader { earlier, ..reader });
             }
         }
         Ok(readers)

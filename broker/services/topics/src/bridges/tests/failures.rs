@@ -3,7 +3,7 @@
 use fleetline_batch::limits::BATCH_BYTES_MAX;
 use fleetline_delivery::owners::{Batch, Destination, Owner};
 use fleetline_delivery::{Delivery, DeliveryOptions};
-use fleetline_runtime::{Codec, Service, Table};
+use fleetline_runtime::{Codec, Service, Table, losses};
 use tokio::time::Instant;
 
 use super::*;
@@ -184,7 +184,7 @@ async fn a_refused_retained_message_from_before_the_bridge_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unusual_imports_are_stored_or_counted_as_dropped() {
+async fn unusual_imports_are_stored_or_counted_as_lost() {
     let mut world = World::new().await;
     world.configure(&[], &["#"]).await;
     let (many, large) = (vec![("name", "value"); 300], vec![0_u8; BATCH_BYTES_MAX]);
@@ -205,7 +205,8 @@ async fn unusual_imports_are_stored_or_counted_as_dropped() {
     let stored = world.hub.records_in(PartitionId::of_topics(0)).into_iter().map(|record| record.body);
     assert_eq!(stored.collect::<Vec<_>>(), ["many", "reply", "last"]);
     assert_eq!(world.remote.acknowledged, 5);
-    assert_eq!(world.issues(), ["bridge-dropped-messages"]);
+    let lost = losses::unacknowledged(&*world.context.documents.devices).await.unwrap();
+    assert_eq!(Vec::from_iter(lost), [("bridge:cloud".to_owned(), 2)]);
 }
 
 #[tokio::test(start_paused = true)]

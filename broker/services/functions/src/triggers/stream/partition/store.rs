@@ -151,7 +151,7 @@ impl Run {
             rejected.push((records, outputs.reject(index, Some(op), error.text)));
         }
         if !rejected.is_empty() && !self.dead_letters.add_rejected(&rejected, &self.stop).await {
-            outputs.core.outages.outputs_lost(outputs.app, outputs.function);
+            outputs.core.outputs_lost(outputs.app, outputs.function, rejected.len()).await;
         }
     }
 }
