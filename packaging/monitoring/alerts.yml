@@ -133,8 +133,8 @@ groups:
         expr: max by (job) (fleetline_finding{id="reader-lost-records"}) == 1
         labels: {severity: critical}
         annotations:
-          summary: "records were deleted or damaged before one of the hub's readers got them"
-          description: "`fleetline loss list` names the reader. Repair it or raise the retention size, then run `fleetline loss ack READER`."
+          summary: "one of the hub's readers has missed records, or the hub has rejected messages from it"
+          description: "`fleetline cluster health` names the reader and the cause. Remove the cause, then run `fleetline loss ack READER`."
       - alert: FleetlineFunctionGivesUp
         expr: increase(fleetline_function_poison_total[10m]) > 0
         labels: {severity: warning}
