@@ -14,6 +14,9 @@ use crate::forwarding::{FORWARDING_MARGIN, to_another_node};
 use crate::rpc::{DurableFailure, DurableOutcome, DurableReply, FORWARD_EVENT, ForwardedEvent};
 use crate::triggers::direct::{Call, call, returned_json};
 
+/// The kind of a forwarded failure that is a [`CallError::OutputRejected`].
+const OUTPUT_REJECTED: &str = "OutputRejected";
+
 /// Runs the function for an event, on this node if it can. Returns the result as JSON text, which is empty if there is none.
 pub(crate) async fn dispatch(
     app: &Arc<App>,
@@ -31,6 +34,9 @@ pub(crate) async fn dispatch(
         let limit = app.host.function_timeout + FORWARDING_MARGIN;
         match to_another_node(&app.core, FORWARD_EVENT, &forwarded, limit, |reply| reply.outcome).await {
             Ok(Some(DurableOutcome::Returned(json))) => return Ok(json),
+            Ok(Some(DurableOutcome::Failed(failure))) if failure.kind == OUTPUT_REJECTED => {
+                return Err(CallError::OutputRejected(failure.message));
+            }
             Ok(Some(DurableOutcome::Failed(failure))) => return Err(CallError::failed(failure.message)),
             Ok(Some(DurableOutcome::TryAgain(reason))) => return Err(CallError::NotRun(reason)),
             Err(error) => {
@@ -58,7 +64,12 @@ pub(crate) async fn on_forwarded(app: &Arc<App>, forwarded: ForwardedEvent) -> D
         Ok(json) => DurableOutcome::Returned(json),
         Err(CallError::NotRun(reason)) => DurableOutcome::TryAgain(reason),
         Err(error) => {
-            DurableOutcome::Failed(DurableFailure { message: error.to_string(), ..DurableFailure::default() })
+            let kind = if matches!(error, CallError::OutputRejected(_)) { OUTPUT_REJECTED } else { "" };
+            DurableOutcome::Failed(DurableFailure {
+                message: error.to_string(),
+                kind: kind.to_owned(),
+                ..DurableFailure::default()
+            })
         }
     };
     DurableReply { outcome: Some(outcome) }

@@ -148,3 +148,23 @@ async fn a_node_without_workers_forwards_events_from_level_5_on() {
     assert_eq!(web.call("POST", &hook, &[], r#"{"data":1}"#).await.status, 202);
     assert_eq!(rig.workers.seen.lock().iter().map(|(node, ..)| *node).collect::<Vec<_>>(), [1; 3]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_event_with_a_rejected_output_gets_the_answer_of_a_local_event() {
+    let answer = handler(|_, _| outputs(&[("commands", json!({ "deviceId": "unknown", "body": "on" }))]));
+    let rig = Rig::with(2, 1, ALL_BUT_LAST, answer, |options| options);
+    let bindings = json!([
+        { "type": "eventGridTrigger", "name": "event" },
+        { "type": "command", "direction": "out", "name": "commands" },
+    ]);
+    rig.deploy("app", json!([{ "name": "grid", "bindings": bindings }])).await;
+    until_hosted(&rig, 1).await;
+    for service in &rig.services {
+        let web = Web { service: service.clone() };
+        let keys = web.manage("GET", "/functions/apps/app/keys", "").await.json();
+        let key = keys["master"].as_str().unwrap();
+        let hook = format!("/apps/app/runtime/webhooks/eventgrid?functionName=grid&code={key}");
+        let reply = web.call("POST", &hook, &[], r#"{"data":1}"#).await;
+        assert_eq!((reply.status, reply.text().contains("the command for unknown")), (400, true));
+    }
+}
