@@ -154,6 +154,33 @@ impl ParkedMessages {
         self.0.park_all(outputs, reason).await.map(|()| true)
     }
 
+    /// The results of `select` for all stored outputs. It also gets the offset of the output's record, which a restore can change.
+    ///
+    /// # Errors
+    /// When the partition doesn't answer.
+    pub async fn select<T>(
+        &self,
+        select: impl Fn(Option<u64>, &Output) -> Option<T> + Send,
+    ) -> Result<Vec<T>, HubError> {
+        self.0.select_outputs(select).await
+    }
+
+    /// The stored output with this offset and index.
+    ///
+    /// # Errors
+    /// When the partition doesn't answer.
+    pub async fn get(&self, offset: u64, index: u32) -> Result<Option<Output>, HubError> {
+        self.0.stored_output(offset, index).await
+    }
+
+    /// Deletes an output that its owner has delivered.
+    ///
+    /// # Errors
+    /// When the partition doesn't answer. Repeating the call is harmless.
+    pub async fn delete(&self, offset: u64, index: u32) -> Result<(), HubError> {
+        self.0.delete_output(offset, index).await
+    }
+
     /// Returns when the budget may have room again. It is safe to cancel this.
     pub async fn wait_for_room(&self) {
         tokio::time::timeout(BLOCKED_PAUSE, self.0.room.notified()).await.unwrap_or_default();

@@ -11,6 +11,7 @@ pub(crate) mod backlog;
 mod index;
 mod letters;
 pub(crate) mod needed_records;
+mod owner_access;
 pub(crate) mod recent_senders;
 pub(crate) mod resend;
 pub(crate) mod settlement;

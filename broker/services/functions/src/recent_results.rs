@@ -1,4 +1,4 @@
-//! The latest success and the latest recovery of a stream function, on this node and on the others.
+//! The latest success, new failure and recovery of a stream function, on this node and on the others.
 //!
 //! They show whether a failure belongs to one record or to an outage (`triggers/stream/partition/waiting.rs`). Nodes exchange ages
 //! instead of times, so their clocks needn't agree.
@@ -21,6 +21,8 @@ pub(crate) struct Latest {
     success: Option<(Instant, Instant)>,
     /// When a record last succeeded after it had failed.
     recovery: Option<Instant>,
+    /// When a record last failed for the first time.
+    failure: Option<Instant>,
 }
 
 /// [`Latest`] as other nodes get it, in milliseconds before the answer.
@@ -29,6 +31,7 @@ pub(crate) struct Latest {
 pub(crate) struct ResultAges {
     success: Option<(u64, u64)>,
     recovery: Option<u64>,
+    failure: Option<u64>,
 }
 
 impl Latest {
@@ -47,6 +50,7 @@ impl Latest {
         ResultAges {
             success: self.success.map(|(started, ended)| (age(started), age(ended))),
             recovery: self.recovery.map(age),
+            failure: self.failure.map(age),
         }
     }
 
@@ -55,6 +59,7 @@ impl Latest {
         let at = |age_ms: u64| asked.checked_sub(Duration::from_millis(age_ms));
         self.success = self.success.max(ages.success.and_then(|(started, ended)| at(started).zip(at(ended))));
         self.recovery = self.recovery.max(ages.recovery.and_then(at));
+        self.failure = self.failure.max(ages.failure.and_then(at));
     }
 }
 
@@ -75,6 +80,16 @@ impl RecentResults {
             latest.success = latest.success.max(Some((started, now)));
             latest.recovery = latest.recovery.max(is_recovery.then_some(now));
         });
+    }
+
+    /// Records that a record has failed for the first time.
+    pub(crate) fn failed(&self) {
+        self.local.send_modify(|latest| latest.failure = Some(Instant::now()));
+    }
+
+    /// Whether a record has failed for the first time after `since`, as far as this node knows.
+    pub(crate) fn has_new_failure(&self, since: Instant) -> bool {
+        self.local.borrow().failure > Some(since) || self.remote.borrow().failure > Some(since)
     }
 
     /// Whether a failed record has succeeded within this time, as far as this node knows.

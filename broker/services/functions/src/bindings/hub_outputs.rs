@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use fleetline_bindings::delivery::{Appender, Delivery, DeliveryError};
 use fleetline_bindings::placement::Outside;
-use fleetline_devices::{ErrorReply, Op};
+use fleetline_devices::{DeviceError, DeviceKey, ErrorReply, Op};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::retry::Retry;
@@ -32,6 +32,17 @@ pub(crate) struct Rejected {
 }
 
 impl Rejected {
+    /// The reason for a command that doesn't fit into this device's queue.
+    pub(crate) fn full_queue_reason(key: &DeviceKey) -> String {
+        DeviceError::QueueFull(key.text()).to_string()
+    }
+
+    /// The device, if this is a command that didn't fit into its queue.
+    pub(crate) fn full_queue(&self) -> Option<&DeviceKey> {
+        let Some(Op::SendCommand(send)) = &self.change else { return None };
+        (self.reason == Rejected::full_queue_reason(&send.key)).then_some(&send.key)
+    }
+
     /// Names the output, without its content.
     pub(crate) fn describe(&self) -> String {
         match &self.change {
@@ -94,7 +105,7 @@ impl<S: Fn() -> bool + Send + Sync> HubOutputs<'_, S> {
                 (Ok(_), _) => return Ok(Ok(())),
                 (Err(AskError::Refused(error)), Op::SendCommand(send)) if is_queue_full(&error) => {
                     if self.wait_for_room(partition, &send.key, 1).await?.free == 0 {
-                        return Ok(Err(error.text));
+                        return Ok(Err(Rejected::full_queue_reason(&send.key)));
                     }
                 }
                 (Err(error), _) => return Ok(Err(error.to_string())),

@@ -286,8 +286,8 @@ async fn a_run_that_has_lost_its_partition_stores_no_dead_letter() {
     }));
     world.send("d", "1");
     hub.deploy("one").await;
-    // The record, the witness, and the eight attempts that confirm the failure.
-    world.until(|| hub.rig.workers.calls() >= 10).await;
+    // The record, the witness, and the seven attempts that confirm the failure.
+    world.until(|| hub.rig.workers.calls() >= 9).await;
     hub.rig.services[0].set_enabled("app", "f", false).await.unwrap();
     world.until(|| world.members(GROUP).is_empty()).await;
     assert!(world.documents(DOCUMENTS).is_empty());

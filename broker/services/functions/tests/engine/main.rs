@@ -7,6 +7,7 @@ mod dead_letters;
 mod deployments;
 mod external;
 mod fakes;
+mod flapping;
 mod former_rules;
 mod generations;
 mod groups;

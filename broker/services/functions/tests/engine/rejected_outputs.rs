@@ -180,7 +180,7 @@ async fn a_function_that_stops_while_it_waits_sends_each_command_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_for_an_absent_device_are_resent_without_the_function() {
+async fn the_commands_for_an_absent_device_are_sent_when_its_queue_has_room() {
     for (cardinality, partition) in [("one", 0), ("one", 1), ("many", 0), ("many", 1)] {
         let hub = Hub::new(partition);
         hub.rig.world.create_device(&hub.valve);
@@ -202,25 +202,54 @@ async fn the_commands_for_an_absent_device_are_resent_without_the_function() {
             &key,
             Op::PurgeCommands(fleetline_devices::PurgeCommands { key: key.clone(), sequence: None }),
         );
-        hub.resend().await;
         hub.until_no_letters().await;
         assert_eq!((hub.queued(), effects()), (texts(50..55), before));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_wait_for_an_absent_device_while_the_function_has_no_other_work() {
-    for partition in [0, 1] {
+async fn no_command_overtakes_a_waiting_command() {
+    for (cardinality, partition) in [("one", 0), ("one", 1), ("many", 0), ("many", 1)] {
         let hub = Hub::new(partition);
-        hub.rig.world.create_device(&hub.valve);
-        let end = hub.send(0..80);
-        hub.deploy("one").await;
-        // The waiting record, and the next records that were tried as witnesses.
-        hub.rig.world.until(|| hub.rig.workers.calls() >= QUEUE_MAX + 1 + 8).await;
+        let world = &hub.rig.world;
+        world.create_device(&hub.valve);
+        hub.send(0..70);
+        hub.deploy(cardinality).await;
+        hub.rig.until_processed(GROUP, 2).await;
+        // The next run finds room in the queue, a new record, and a resend of the newest waiting command.
+        hub.rig.services[0].set_enabled("app", "f", false).await.unwrap();
+        world.until(|| world.members(GROUP).is_empty()).await;
         let epoch = hub.open_session();
-        assert_eq!(hub.receive(epoch, || hub.has_passed(end)).await, texts(0..80));
-        assert_eq!((hub.letters().await.len(), hub.rig.workers.bodies()), (0, texts(0..80)));
+        let mut received: Vec<String> = (0..10).filter_map(|_| hub.take(epoch)).collect();
+        let end = hub.send(70..71);
+        let (target, newest) =
+            (format!("{LETTERS}/resend"), json!({ "ids": [hub.letters().await[19]["id"]] }));
+        assert_eq!(request(hub.delivery.clone(), "POST", &target, &newest).await.0, 200);
+        hub.rig.services[0].set_enabled("app", "f", true).await.unwrap();
+        world.until(|| hub.has_passed(end)).await;
+        hub.resend().await;
+        received.extend(hub.receive(epoch, || world.documents(DOCUMENTS).is_empty()).await);
+        assert_eq!(
+            (received, hub.rig.workers.bodies()),
+            (texts(0..71), texts(0..71)),
+            "{cardinality} {partition}"
+        );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_commands_hold_no_later_command() {
+    let hub = Hub::new(0);
+    let world = &hub.rig.world;
+    world.create_device(&hub.valve);
+    hub.send(0..55);
+    hub.deploy("one").await;
+    hub.rig.until_processed(GROUP, 2).await;
+    let target = format!("{LETTERS}/delete");
+    assert_eq!(request(hub.delivery.clone(), "POST", &target, &json!({ "all": true })).await.0, 200);
+    let (epoch, end) = (hub.open_session(), hub.send(55..56));
+    let received = hub.receive(epoch, || hub.has_passed(end) && world.documents(DOCUMENTS).is_empty()).await;
+    assert_eq!(received, [texts(0..50), texts(55..56)].concat());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -242,7 +271,6 @@ async fn a_stuck_device_is_waited_for_once() {
         assert_eq!(world.documents(DOCUMENTS).len(), 150);
 
         let mut received = Vec::from_iter(hub.take(epoch));
-        hub.resend().await;
         received.extend(hub.receive(epoch, || world.documents(DOCUMENTS).is_empty()).await);
         assert_eq!(received, texts(0..200));
     }
@@ -264,7 +292,8 @@ async fn a_device_that_has_fallen_far_behind_is_not_waited_for() {
         hub.send_other();
         hub.rig.until_processed(GROUP, 2).await;
     }
-    assert_eq!(world.documents(DOCUMENTS).len(), 150);
+    world.until(|| hub.queued().len() == QUEUE_MAX).await;
+    assert!(world.documents(DOCUMENTS).len() >= 150);
 }
 
 #[tokio::test(flavor = "multi_thread")]

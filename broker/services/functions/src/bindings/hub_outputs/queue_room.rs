@@ -39,6 +39,11 @@ pub(crate) struct Room {
 }
 
 impl Room {
+    /// The room for a command that has to wait behind earlier commands.
+    pub(crate) fn full(key: &DeviceKey) -> Room {
+        Room { has_queue: true, ..Room::none(DeviceError::QueueFull(key.text())) }
+    }
+
     fn none(reason: impl ToString) -> Room {
         Room { free: 0, has_queue: false, is_receiving: false, reason: reason.to_string(), newest_ms: 0 }
     }
@@ -98,9 +103,8 @@ impl<S: Fn() -> bool + Send + Sync> HubOutputs<'_, S> {
         let connected_ms = view.session.filter(|session| session.connected).map(|session| session.changed_ms);
         let mut room = Room {
             free: QUEUE_MAX.saturating_sub(view.commands as usize),
-            has_queue: true,
             is_receiving: connected_ms.is_some(),
-            ..Room::none(DeviceError::QueueFull(key.text()))
+            ..Room::full(key)
         };
         let Some(connected_ms) = connected_ms.filter(|_| room.free < wanted) else { return Ok(room) };
         let queued = self.read(partition, Request::Commands(ask)).await?.unwrap_or_default().commands;

@@ -3,16 +3,17 @@
 //!
 //! The delivery service's courier runs beside the partition's run. It passes each resent record to that run, which processes it
 //! between two batches. So a resent record never overlaps with the partition's other invocations. A resent output (`output`) goes
-//! straight to its device.
+//! straight to its device. Commands for a full queue are sent without an operator (`overflow`).
 //!
 //! Invariant: a dead letter is stored before the checkpoint passes its record, and is deleted after its outputs are delivered.
 //!
 //! Not here: the commands and the budget (`broker/services/delivery`).
 
 mod output;
+mod overflow;
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -28,6 +29,7 @@ use futures::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, oneshot};
 
 pub(super) use self::output::target;
+use self::overflow::Overflow;
 use super::{Stop, StreamFunction};
 use crate::app::App;
 use crate::bindings::hub_outputs::{HubOutputs, Rejected};
@@ -46,6 +48,7 @@ pub(super) struct DeadLetters {
     log: Arc<Log>,
     parked: ParkedMessages,
     retry: Retry,
+    pub(super) overflow: Arc<Overflow>,
 }
 
 impl DeadLetters {
@@ -54,6 +57,7 @@ impl DeadLetters {
         function: &StreamFunction,
         partition: PartitionId,
         epoch: u64,
+        stop: Stop,
     ) -> (DeadLetters, mpsc::Receiver<Resent>, BoxFuture<'static, ()>) {
         let core = &function.core;
         let outbox = core.dead_letters.outbox(&dead_letter_owner(&function.app.name, &function.spec.name));
@@ -63,14 +67,15 @@ impl DeadLetters {
             hub: core.hub.clone(),
             partition,
             origin: stream.map_or(Origin::Devices, |name| Origin::Stream(name.into())),
-            outlet: outbox.outlet(Arc::new(ToRun {
-                app: function.app.clone(),
-                function: function.spec.name.clone(),
-                run: sender,
-            })),
+            outlet: OnceLock::new(),
         });
-        let courier = Courier::new(outbox, log.clone(), partition, Term(epoch));
-        let letters = DeadLetters { log, parked: courier.parked(), retry: core.retry() };
+        let courier = Courier::new(outbox.clone(), log.clone(), partition, Term(epoch));
+        let (app, name) = (function.app.clone(), function.spec.name.clone());
+        let overflow = Arc::new(Overflow::new(app.clone(), name.clone(), courier.parked(), stop));
+        let to_run = ToRun { app, function: name, run: sender, overflow: overflow.clone() };
+        log.outlet.get_or_init(|| outbox.outlet(Arc::new(to_run)));
+        let letters =
+            DeadLetters { log, parked: courier.parked(), retry: core.retry(), overflow: overflow.clone() };
         let resending = courier.resending();
         let handover = core.options.revoke_grace + core.options.session_timeout;
         let retry = core.retry();
@@ -81,7 +86,7 @@ impl DeadLetters {
                 tokio::time::sleep(handover).await;
                 load(&courier, partition, retry).await;
             };
-            futures::future::join(loading_again, resending).await;
+            futures::future::join3(loading_again, resending, overflow.run()).await;
         };
         (letters, resent, task.boxed())
     }
@@ -97,12 +102,9 @@ impl DeadLetters {
     pub(super) async fn add_rejected(&self, rejected: &[(&[StreamRecord], Rejected)], stop: &Stop) -> bool {
         let mut by_reason: BTreeMap<&str, Vec<Output>> = BTreeMap::new();
         let mut kept_invocations = HashSet::new();
-        for (records, Rejected { index, change, reason }) in rejected {
-            let letters = by_reason.entry(reason).or_default();
-            match change
-                .as_ref()
-                .and_then(|op| output::encode(self.letter_of(&records[0]).message, *index, op))
-            {
+        for (records, rejected) in rejected {
+            let letters = by_reason.entry(&rejected.reason).or_default();
+            match output::encode(self.letter_of(&records[0]).message, rejected) {
                 Some(letter) => letters.push(letter),
                 None if kept_invocations.insert(records[0].offset) => {
                     letters.extend(records.iter().map(|record| self.letter_of(record)));
@@ -156,7 +158,8 @@ struct Log {
     hub: Arc<dyn Hub>,
     partition: PartitionId,
     origin: Origin,
-    outlet: Arc<Outlet>,
+    /// It is set after the courier, which it needs, has been created.
+    outlet: OnceLock<Arc<Outlet>>,
 }
 
 impl Log {
@@ -175,7 +178,7 @@ impl Log {
 #[async_trait]
 impl Owner for Log {
     fn outlet(&self) -> Option<Arc<Outlet>> {
-        Some(self.outlet.clone())
+        self.outlet.get().cloned()
     }
 
     /// The courier asks only for waiting senders, and a function has none.
@@ -197,10 +200,16 @@ struct ToRun {
     app: Arc<App>,
     function: String,
     run: mpsc::Sender<Resent>,
+    overflow: Arc<Overflow>,
 }
 
 impl ToRun {
     async fn send_output(&self, letter: &Output) -> Result<(), Failure> {
+        if let Some(key) = output::waits_for(letter)
+            && self.overflow.resend(&key, letter).await?
+        {
+            return Ok(());
+        }
         let damaged = || Failure::refused("the stored output can't be decoded");
         let op = output::decode(letter).ok_or_else(damaged)?;
         let core = &*self.app.core;

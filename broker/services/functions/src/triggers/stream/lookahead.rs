@@ -22,7 +22,7 @@ use crate::bindings::records::StreamRecord;
 /// The bytes of one read. The next sender is usually near.
 const READ_BYTES: u64 = 64 << 10;
 /// All of a sender's next records are offered up to this number. Beyond it, the distance doubles.
-const NEAR: u64 = 8;
+const NEAR: u64 = 32;
 /// The following records that are offered, of all senders together.
 const FOLLOWING_MAX: usize = 1024;
 
@@ -46,8 +46,6 @@ pub(super) struct Lookahead<'a> {
     doubtful: VecDeque<u64>,
     following: VecDeque<u64>,
     newest: Option<u64>,
-    /// Whether records beyond [`NEAR`] are offered.
-    looks_far: bool,
     following_from: Instant,
     turn: u64,
     /// The witnesses that have failed.
@@ -76,16 +74,10 @@ impl<'a> Lookahead<'a> {
             doubtful: VecDeque::new(),
             following: VecDeque::new(),
             newest: None,
-            looks_far: true,
             following_from: Instant::now() + wait,
             turn: 0,
             failed: BTreeSet::new(),
         }
-    }
-
-    /// Skips no record of a sender, for a search whose invocations are likely to succeed.
-    pub(super) fn near_only(self) -> Lookahead<'a> {
-        Lookahead { looks_far: false, ..self }
     }
 
     /// The end of the records that the search has seen.
@@ -103,13 +95,7 @@ impl<'a> Lookahead<'a> {
         let fresh =
             Lookahead::new(self.function, self.partition, self.sender.clone(), self.start, Duration::ZERO);
         let failed = std::mem::take(&mut self.failed);
-        *self = Lookahead {
-            failed,
-            reached: self.position(),
-            following_from: self.following_from,
-            looks_far: self.looks_far,
-            ..fresh
-        };
+        *self = Lookahead { failed, reached: self.position(), following_from: self.following_from, ..fresh };
     }
 
     /// Reads until there is an untried witness. Without `waits`, it also returns at the end of the partition. Cancel-safe.
@@ -149,12 +135,12 @@ impl<'a> Lookahead<'a> {
         match *count {
             0 if is_doubtful => self.doubtful.push_back(offset),
             0 => self.untried.push_back(offset),
-            before if before <= NEAR || (self.looks_far && before.is_power_of_two()) => {
+            before if before <= NEAR || before.is_power_of_two() => {
                 if self.following.len() < FOLLOWING_MAX {
                     self.following.push_back(offset);
                 }
             }
-            _ => self.newest = self.looks_far.then_some(offset),
+            _ => self.newest = Some(offset),
         }
         *count += 1;
     }
@@ -167,6 +153,17 @@ impl<'a> Lookahead<'a> {
         Some(offset)
     }
 
+    /// Whether the search has found a sender that hasn't been tried.
+    pub(super) fn has_untried(&self) -> bool {
+        !self.untried.is_empty()
+    }
+
+    /// The earliest following record that is offered and has never failed. A later record might have to run twice.
+    pub(super) fn fresh_following(&self) -> Option<u64> {
+        let mut all = self.following.iter().copied().chain(self.newest);
+        all.find(|offset| !self.failed.contains(offset)).filter(|_| self.time_to_following().is_none())
+    }
+
     /// The best witness. Without an untried sender, the other witnesses take turns.
     pub(super) fn next_witness(&mut self) -> Option<u64> {
         if let Some(offset) = self.next_untried() {
@@ -176,12 +173,17 @@ impl<'a> Lookahead<'a> {
             return rotate(&mut self.doubtful);
         }
         self.turn += 1;
-        let preferred = match self.turn % 16 {
-            0 => self.newest,
-            turn if turn.is_multiple_of(2) => rotate(&mut self.doubtful),
-            _ => None,
-        };
+        let doubtful = if self.turn.is_multiple_of(2) { rotate(&mut self.doubtful) } else { None };
+        let preferred = doubtful.or_else(|| self.fresh_following());
         preferred.or_else(|| rotate(&mut self.following)).or_else(|| rotate(&mut self.doubtful))
+    }
+
+    /// Puts a following record that can't be read behind the others.
+    pub(super) fn postpone(&mut self, offset: u64) {
+        if let Some(at) = self.following.iter().position(|following| *following == offset) {
+            self.following.remove(at);
+            self.following.push_back(offset);
+        }
     }
 
     /// Reads a witness. `None` if it is gone, or can't be read now.

@@ -7,18 +7,18 @@
 //! invocations (`batch_size.rs`). For a single record, that is a failure. The size is checked before any output is
 //! delivered.
 //!
-//! Not here: the order of invocations (`batches`), outages (`waiting`, `full_queues`, `ahead`), the commits (`store`,
+//! Not here: the order of invocations (`batches`), outages (`waiting`, `ahead`), the commits (`store`,
 //! `checkpoint`), and resent dead letters (`resend`).
 
 mod ahead;
 mod batches;
-mod full_queues;
 mod resend;
 mod store;
 mod waiting;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_bindings::delivery::{Appender, DeliveryError};
@@ -31,7 +31,6 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use self::ahead::Ahead;
-use self::full_queues::Queues;
 use super::batch::{Cursor, Filled};
 use super::batch_size::BatchSize;
 use super::checkpoint::Checkpoint;
@@ -47,6 +46,9 @@ use crate::bindings::records::{Origin, StreamRecord};
 use crate::external::ExternalError;
 use crate::ids::guid_of;
 use crate::triggers::{caller, record_data};
+
+/// How long a stopping run waits for a command that it is sending.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +97,6 @@ struct Progress {
     size: BatchSize,
     ahead: Ahead,
     suspects: Suspects,
-    queues: Queues,
 }
 
 /// The outputs of an invocation, before any of them is delivered.
@@ -145,7 +146,7 @@ impl Run {
             hub: hub_name.into(),
             host: function.core.host_name().into(),
         };
-        let (dead_letters, resent, resending) = DeadLetters::open(&function, partition, epoch);
+        let (dead_letters, resent, resending) = DeadLetters::open(&function, partition, epoch, stop.clone());
         let checkpoint = Arc::new(Checkpoint::new(function.clone(), partition, epoch, stop.clone()));
         let mut progress = Progress {
             position: 0,
@@ -154,7 +155,6 @@ impl Run {
             size: BatchSize::new(function.app.host.event_batch),
             ahead: Ahead::default(),
             suspects: Suspects::default(),
-            queues: Queues::default(),
         };
         let run = Run {
             checkpoint: checkpoint.clone(),
@@ -241,6 +241,7 @@ impl Run {
             progress.state =
                 state.map_err(|error| HubError::Unavailable(format!("the function's state ({error})")))?;
         }
+        self.dead_letters.overflow.load(progress.position).await?;
         progress.ahead = self.load_ahead().await?;
         Ok(true)
     }
@@ -254,6 +255,7 @@ impl Run {
         };
         if ended == Ended::Released {
             Box::pin(self.store_ahead(progress.ahead)).await;
+            drop(tokio::time::timeout(FINISH_TIMEOUT, self.dead_letters.overflow.finish()).await);
         }
         ended
     }
@@ -325,6 +327,25 @@ impl Run {
         Ok(self.outputs().deliver(&self.appender, outside).await?)
     }
 
+    /// Delivers the output with this index, unless it is a command that must wait behind earlier commands.
+    async fn deliver_in_order(
+        &self,
+        records: &[StreamRecord],
+        index: usize,
+        output: Outside,
+    ) -> Result<Option<Rejected>, Ended> {
+        let overflow = &self.dead_letters.overflow;
+        let rejected = if let Outside::Change(_, op) = &output
+            && let Op::SendCommand(send) = &**op
+            && overflow.holds(&send.key)
+        {
+            Some(self.outputs().reject(index, Some((**op).clone()), Rejected::full_queue_reason(&send.key)))
+        } else {
+            self.deliver(vec![output]).await?.pop().map(|rejected| Rejected { index, ..rejected })
+        };
+        Ok(rejected.inspect(|rejected| overflow.add(records[0].offset, rejected)))
+    }
+
     /// Delivers the outputs for external services, and returns the number of dead letters.
     ///
     /// If a service rejects an output, the records become dead letters, but all other outputs still take effect. The
@@ -366,11 +387,16 @@ impl Run {
         tries: &mut Tries,
     ) -> Result<Result<Checked, Failure>, Ended> {
         let StreamFunction { core, stats, .. } = self.function.as_ref();
-        let job = self.job(records, state);
+        let (job, has_failed) = (self.job(records, state), tries.has_failed);
         let Done { placed, writes, state: changes, started } =
             match attempt(&self.function, &job, tries, &mut self.stop.clone()).await {
                 Attempted::Done(done) => done,
-                Attempted::Failed(cause, reason) => return Ok(Err(Failure { cause, reason, share: 0.0 })),
+                Attempted::Failed(cause, reason) => {
+                    if !has_failed {
+                        self.function.recent.failed();
+                    }
+                    return Ok(Err(Failure { cause, reason, share: 0.0 }));
+                }
                 Attempted::Stopped => return Err(Ended::Released),
             };
         let unfit = |reason: String, share| {
@@ -411,7 +437,10 @@ impl Run {
         let may_wait = !has_lasting_outputs && own.is_empty();
         let poisoned = self.write(&writes, records).await?;
         let own = (outside.len()..).zip(own).collect();
-        let rejected = self.deliver(outside).await?;
+        let mut rejected = Vec::new();
+        for (index, output) in outside.into_iter().enumerate() {
+            rejected.extend(self.deliver_in_order(records, index, output).await?);
+        }
         Ok(Settled { records, next, own, rejected, poisoned, may_wait })
     }
 }

@@ -10,6 +10,10 @@ use fleetline_devices::{DeviceCommand, DeviceKey, Op};
 use prost::Message as _;
 use serde_json::{Value as Json, json};
 
+use crate::bindings::hub_outputs::Rejected;
+
+/// The property of a command that is sent as soon as its queue has room (`overflow`).
+const WAITS: (&[u8], &[u8]) = (b"waitsForRoom", b"true");
 /// The bytes of both forms of the change. In Base64, they must fit into the 60 KiB of a dead letter.
 const BYTES_MAX: usize = 40 << 10;
 
@@ -22,8 +26,15 @@ pub(in crate::triggers::stream) fn target(op: &Op) -> Option<&DeviceKey> {
     }
 }
 
-/// The dead letter of an invocation's output with this index. `None` if the output is too large, or of another kind.
-pub(super) fn encode(source: Message, index: usize, op: &Op) -> Option<Output> {
+/// The index of the dead letter for an invocation's output with this index.
+pub(super) fn letter_index(index: usize) -> Option<u32> {
+    u32::try_from(index + 1).ok()
+}
+
+/// The dead letter of an output. `None` if the output is too large, or of another kind.
+pub(super) fn encode(source: Message, rejected: &Rejected) -> Option<Output> {
+    let op = rejected.change.as_ref()?;
+    let waits = rejected.full_queue().map(|_| WAITS);
     let parsed = |text: &[u8]| serde_json::from_slice::<Json>(text).unwrap_or_default();
     let (kind, shown) = match op {
         Op::SendCommand(send) => {
@@ -46,11 +57,11 @@ pub(super) fn encode(source: Message, index: usize, op: &Op) -> Option<Output> {
         time: source.enqueued,
         endpoints: 0,
         system: &[],
-        properties: &[],
+        properties: waits.as_slice(),
         body: &body,
     };
     Some(Output {
-        index: u32::try_from(index + 1).ok()?,
+        index: letter_index(rejected.index)?,
         route: kind.into(),
         selected: Some(shown.into()),
         ..Output::new(Message { record: record.alone()?, ..source })
@@ -60,6 +71,14 @@ pub(super) fn encode(source: Message, index: usize, op: &Op) -> Option<Output> {
 /// Whether a dead letter holds an output, and not a failed record.
 pub(super) fn is_output(letter: &Output) -> bool {
     !letter.route.is_empty()
+}
+
+/// The device for whose queue the command in this dead letter waits.
+pub(super) fn waits_for(letter: &Output) -> Option<DeviceKey> {
+    if !is_output(letter) || !letter.message.record.properties().any(|(name, _)| &name[..] == WAITS.0) {
+        return None;
+    }
+    target(&decode(letter)?).cloned()
 }
 
 /// The change in such a dead letter.

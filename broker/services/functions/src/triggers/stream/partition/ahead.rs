@@ -23,9 +23,6 @@ use super::{Checked, Ended, Run};
 use crate::bindings::keyed_state::{KeyedState, STATE};
 use crate::bindings::records::StreamRecord;
 
-/// With so many results, a partition that waits for a command queue runs no further records.
-const RESULTS_MAX: usize = 1024;
-
 /// See the module's header.
 #[derive(Default)]
 pub(super) struct Ahead(BTreeMap<u64, Held>);
@@ -67,14 +64,6 @@ struct StoredResult {
 impl Ahead {
     pub(super) fn contains(&self, offset: u64) -> bool {
         self.0.contains_key(&offset)
-    }
-
-    pub(super) fn is_full(&self) -> bool {
-        self.0.len() >= RESULTS_MAX
-    }
-
-    pub(super) fn get(&self, offset: u64) -> Option<&Checked> {
-        self.0.get(&offset).map(|held| &held.checked)
     }
 
     pub(super) fn insert(

@@ -16,17 +16,10 @@ use crate::triggers::stream::batch::RecordBatch;
 use crate::triggers::stream::retries::{Cause, Tries};
 
 /// Why the next records have no result yet.
-enum Obstacle {
-    Failed {
-        count: usize,
-        failure: Failure,
-        tries: Tries,
-    },
-    /// Their commands may not fit into their queues.
-    Commands {
-        count: usize,
-        checked: Checked,
-    },
+struct Obstacle {
+    count: usize,
+    failure: Failure,
+    tries: Tries,
 }
 
 /// The result of the next records, after their obstacle.
@@ -139,14 +132,10 @@ impl Run {
                     }
                     (count, checked)
                 }
-                Err(failure) => return Ok(Err(Obstacle::Failed { count, failure, tries })),
+                Err(failure) => return Ok(Err(Obstacle { count, failure, tries })),
             }
         };
-        Ok(if self.take_room(&checked, &mut progress.queues).await? {
-            Ok(Resolved::Done { count, checked })
-        } else {
-            Err(Obstacle::Commands { count, checked })
-        })
+        Ok(Ok(Resolved::Done { count, checked }))
     }
 
     /// A group ends before a record that has a result already, or that is likely to fail.
@@ -173,46 +162,34 @@ impl Run {
     ) -> Result<Option<Resolved>, Ended> {
         let (function, first) = (&*self.function, &remaining.records[0]);
         let sender = function.sender_of(first);
-        let (count, checked) = match obstacle {
-            Obstacle::Commands { count, checked } => (count, checked),
-            Obstacle::Failed { count: 1, failure, mut tries } => {
+        match obstacle {
+            Obstacle { count: 1, failure, mut tries } => {
                 match self.wait_out(first, &mut tries, failure, progress).await? {
                     Ok(checked) => {
                         progress.ahead.forget_overtaken(&sender, first.offset);
-                        (1, checked)
+                        Ok(Some(Resolved::Done { count: 1, checked }))
                     }
                     Err(failure) => {
                         let adding = self.add_dead_letters(std::slice::from_ref(first), &failure.reason);
                         self.resend_during(adding, &mut progress.state, &mut progress.resent).await??;
                         progress.suspects.add(&sender, tries.crashes);
-                        return Ok(Some(Resolved::DeadLetter));
+                        Ok(Some(Resolved::DeadLetter))
                     }
                 }
             }
-            Obstacle::Failed { count, failure, .. }
-                if failure.cause == Cause::Outputs && failure.share > 0.0 =>
-            {
+            Obstacle { count, failure, .. } if failure.cause == Cause::Outputs && failure.share > 0.0 => {
                 progress.size.too_large(count, failure.share);
                 let text =
                     format!("{}: the batch runs again with {} records", failure.reason, progress.size.get());
                 function.core.say(&function.app.name, &function.spec.name, LogLevel::Warning, text);
-                return Ok(None);
+                Ok(None)
             }
-            Obstacle::Failed { count, .. } => {
+            Obstacle { count, .. } => {
                 remaining.retried_until =
                     remaining.retried_until.max(remaining.records[count - 1].offset + 1);
                 remaining.group = 1;
-                return Ok(None);
+                Ok(None)
             }
-        };
-        let state = progress.state.clone();
-        if let Err(ended) = self.wait_for_queues(&remaining.records[..count], &checked, progress).await {
-            if count == 1 {
-                progress.ahead.insert(first, &sender, &state, checked);
-            }
-            return Err(ended);
         }
-        // A resent record may have changed the state meanwhile.
-        Ok((state == progress.state).then_some(Resolved::Done { count, checked }))
     }
 }

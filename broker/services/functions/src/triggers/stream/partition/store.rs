@@ -1,19 +1,19 @@
 //! Commits the results of invocations, in the order of their records.
 //!
 //! A commit takes only the commands that fit into their queues, so it may have to wait for a device. The commands for an absent device
-//! (`full_queues`) become dead letters before the checkpoint moves. The hub can still reject a change in a commit, such as an
+//! are stored before the checkpoint moves, and wait (`dead_letters/overflow.rs`). The hub can still reject a change in a commit, such as an
 //! invalid twin patch, or a command whose room another sender has taken. That is known, and handled, only after the commit.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use fleetline_bindings::placement;
+use fleetline_bindings::placement::{self, Outside};
 use fleetline_devices::{Commit, DeviceKey, ErrorReply, Op};
 use futures::future::try_join_all;
 use tokio::sync::mpsc;
 
 use super::{Ended, Run, Settled};
-use crate::bindings::hub_outputs::{QUEUE_MAX, Room, is_queue_full};
+use crate::bindings::hub_outputs::{QUEUE_MAX, Rejected, Room, is_queue_full};
 use crate::bindings::records::StreamRecord;
 
 /// How long a finished invocation waits for later invocations, to share a commit with them.
@@ -73,6 +73,7 @@ impl Run {
                 self.function.stats.poisoned(poisoned);
             }
             self.keep_rejected_changes(commit, &sources, errors).await;
+            self.dead_letters.overflow.pass(next);
             position = next;
         }
         Ok(position)
@@ -80,15 +81,18 @@ impl Run {
 
     /// Returns how many results can be committed now, which is at least one. Their commands then fit into the queues.
     async fn admit_commands(&self, results: &mut [Settled<'_>]) -> Result<usize, Ended> {
-        let outputs = self.outputs();
-        let wanted = count_commands(results);
+        let (outputs, overflow) = (self.outputs(), &self.dead_letters.overflow);
+        let (held, wanted): (HashMap<_, _>, HashMap<_, _>) =
+            count_commands(results).into_iter().partition(|(key, _)| overflow.holds(key));
         let mut reads = Vec::with_capacity(wanted.len());
         for (key, count) in &wanted {
             reads.push(outputs.room(self.partition, key, *count));
         }
         let found = try_join_all(reads).await?;
         let mut rooms: HashMap<DeviceKey, Room> = wanted.into_keys().zip(found).collect();
+        rooms.extend(held.keys().map(|key| (key.clone(), Room::full(key))));
         for (position, result) in results.iter_mut().enumerate() {
+            let mut is_last = false;
             for (key, count) in count_commands(std::slice::from_ref(result)) {
                 if !rooms.get(&key).is_some_and(|room| room.is_receiving && room.free < count) {
                     continue;
@@ -98,7 +102,8 @@ impl Run {
                 }
                 if count > QUEUE_MAX {
                     self.send_before_commit(result, &key).await?;
-                    rooms.entry(key).and_modify(|room| room.free = 0);
+                    // The later results read the room again.
+                    is_last = true;
                 } else {
                     let room = outputs.wait_for_room(self.partition, &key, count).await?;
                     rooms.insert(key, room);
@@ -108,7 +113,9 @@ impl Run {
                 let room = command_target(&op).and_then(|key| rooms.get_mut(key));
                 match room {
                     Some(room) if room.free == 0 => {
-                        result.rejected.push(outputs.reject(index, Some(op), room.reason.clone()));
+                        let rejected = outputs.reject(index, Some(op), room.reason.clone());
+                        overflow.add(result.records[0].offset, &rejected);
+                        result.rejected.push(rejected);
                         continue;
                     }
                     Some(room) => room.free -= 1,
@@ -116,18 +123,21 @@ impl Run {
                 }
                 result.own.push((index, op));
             }
+            if is_last {
+                return Ok(position + 1);
+            }
         }
         Ok(results.len())
     }
 
     /// Sends a result's commands for one device at least once, because no queue could take them in one commit.
     async fn send_before_commit(&self, result: &mut Settled<'_>, key: &DeviceKey) -> Result<(), Ended> {
-        let outputs = self.outputs();
         for (index, op) in std::mem::take(&mut result.own) {
             if command_target(&op) != Some(key) {
                 result.own.push((index, op));
-            } else if let Err(reason) = outputs.change(self.partition, &op).await? {
-                result.rejected.push(outputs.reject(index, Some(op), reason));
+            } else {
+                let output = Outside::Change(self.partition, Box::new(op));
+                result.rejected.extend(self.deliver_in_order(result.records, index, output).await?);
             }
         }
         Ok(())
@@ -144,11 +154,14 @@ impl Run {
         let mut rejected = Vec::new();
         for (at, error) in errors {
             let Some(op) = commit.changes.ops.get_mut(at).and_then(|item| item.op.take()) else { continue };
-            if is_queue_full(&error) && outputs.change(self.partition, &op).await == Ok(Ok(())) {
-                continue;
-            }
             let (records, index) = sources[at];
-            rejected.push((records, outputs.reject(index, Some(op), error.text)));
+            let reason = match command_target(&op) {
+                Some(key) if is_queue_full(&error) => Rejected::full_queue_reason(key),
+                _ => error.text,
+            };
+            let output = outputs.reject(index, Some(op), reason);
+            self.dead_letters.overflow.add(records[0].offset, &output);
+            rejected.push((records, output));
         }
         if !rejected.is_empty() && !self.dead_letters.add_rejected(&rejected, &self.stop).await {
             outputs.core.outputs_lost(outputs.app, outputs.function, rejected.len()).await;

@@ -1,19 +1,17 @@
 //! Decides whether a failure belongs to a record or to an outage. The partition waits until it knows.
 //!
+//! The evidence against the oldest record is a series of witnesses that succeed while its own attempts fail:
+//!
 //! ```text
-//!  the oldest record fails ─► pause ─► the oldest again ─► a witness ─ fails ─► pause …
-//!                               │ a success elsewhere          │ succeeds
-//!                               └────► the oldest again ◄──────┘
-//!                                        │ fails
-//!                                        ▼
-//!                                      a second witness, if there is one ─ fails ─► pause …
-//!                                        │ succeeds, and the oldest fails again
-//!                                        ▼
-//!                                      dead letter
+//!  oldest ─► witness ─► oldest ─► witness ─► oldest, oldest ─► witness ─► dead letter
 //! ```
 //!
-//! An outage may come and go. A record that succeeds after a failure shows that, and then [`ROUNDS_WHILE_FLAPPING`] consecutive
-//! rounds are needed. At the start of such an outage, no record has recovered yet, so a single witness needs [`LAST_ATTEMPTS`].
+//! A witness of this partition runs right between two attempts of the oldest record. So an outage that comes and goes can't favor the
+//! witness, unless the service is up for less than two invocations. The attempts grow in number, so no period matches the series.
+//!
+//! A success in another partition has no such attempt before it. It counts only until any other record fails. A witness that fails
+//! always restarts the series. If witnesses run out, further attempts replace them, but not while failed records have recovered lately.
+//!
 //! The results of successful witnesses wait for their turn (`ahead`).
 
 use std::time::Duration;
@@ -31,9 +29,16 @@ use crate::triggers::stream::retries::{Cause, Tries};
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// So many witnesses may fail without a pause between them.
 const QUICK_WITNESSES: usize = 8;
-const ROUNDS_WHILE_FLAPPING: u32 = 5;
-/// These attempts replace a missing second witness. Their pauses give other partitions the time to show a recovery.
+/// The same for the following records, which show the end of a device's run of bad records.
+const QUICK_FOLLOWING: usize = 64;
+/// The length of a series. It doubles while failed records recover.
+const WITNESSES: u32 = 3;
+/// The same for timeouts and crashes, whose attempts can stop the partition for minutes.
+const WITNESSES_OF_SLOW_FAILURES: u32 = 2;
+/// These attempts replace the missing witnesses after a witness of this partition.
 const LAST_ATTEMPTS: u32 = 6;
+/// The same after successes in other partitions only. They must last until a flapping service is up again.
+const LAST_ATTEMPTS_ELSEWHERE: u32 = 30;
 /// With so many failed witnesses here, the successes of other nodes don't count, because the outage may be this node's.
 const FAILURES_OF_A_NODE: usize = 2;
 /// How often the other nodes are asked for their successes, and how long they may take.
@@ -41,11 +46,41 @@ const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a pause has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Woken {
+enum Woken {
     /// Its time is over, or there is a new witness.
     Due,
-    /// The event that the caller has waited for.
-    Event,
+    SuccessElsewhere,
+}
+
+/// The evidence against the oldest record.
+struct Series {
+    started: Instant,
+    witnesses: u32,
+    /// Whether a witness was of this partition.
+    has_own_witness: bool,
+    /// The pauses that have brought no witness since the last witness.
+    idle: u32,
+}
+
+impl Series {
+    fn new() -> Series {
+        Series { started: Instant::now(), witnesses: 0, has_own_witness: false, idle: 0 }
+    }
+
+    fn is_complete(&self, cause: Cause, is_flapping: bool) -> bool {
+        let needed = if cause == Cause::Error { WITNESSES } else { WITNESSES_OF_SLOW_FAILURES };
+        self.witnesses >= if is_flapping { needed * 2 } else { needed }
+    }
+
+    /// Whether enough attempts have replaced the missing witnesses. `is_expected` is true behind an earlier dead letter.
+    fn has_last_attempts(&self, cause: Cause, is_expected: bool) -> bool {
+        let needed = match (cause, self.has_own_witness) {
+            (Cause::Error, false) => LAST_ATTEMPTS_ELSEWHERE,
+            (Cause::Error, true) if !is_expected => LAST_ATTEMPTS,
+            _ => 0,
+        };
+        self.witnesses > 0 && self.idle >= needed
+    }
 }
 
 impl Run {
@@ -63,104 +98,110 @@ impl Run {
         if progress.suspects.is_proven(&sender, record.offset, results) {
             return Ok(Err(failure));
         }
-        let is_suspect = progress.suspects.contains(&sender);
-        let has_waited =
-            progress.suspects.has_waited(record.offset) && !results.has_recovered(options.witness_wait);
+        let is_flapping = || results.has_recovered(options.witness_wait);
+        let has_waited = progress.suspects.has_waited(record.offset) && !is_flapping();
+        let is_expected = has_waited || progress.suspects.contains(&sender);
         let wait = if has_waited { Duration::ZERO } else { options.witness_wait };
         let mut lookahead = Lookahead::new(function, self.partition, sender, record.offset + 1, wait);
         let mut report = function.core.outages.waits(&function.app.name, &function.spec.name);
-        let (mut delays, mut since, mut rounds) = (self.pauses(), Instant::now(), 0);
+        let mut delays = Retry::backoff(options.backoff.0, options.backoff.1.min(PAUSE_MAX));
+        let (mut series, mut since) = (Series::new(), Instant::now());
+        // When the oldest record last failed, unless a witness has run since.
+        let mut tried = Some(since);
         macro_rules! try_oldest {
             () => {
                 failure = match self.invoke(records, &progress.state, tries).await? {
                     Ok(checked) => return Ok(Ok(checked)),
                     Err(failure) => failure,
-                }
+                };
+                tried = Some(Instant::now());
             };
         }
         loop {
             report.failed(failure.cause);
-            let paused = Instant::now();
-            let success = self.success_elsewhere(since, lookahead.failed.len() < FAILURES_OF_A_NODE);
-            if self.pause(&mut lookahead, &mut delays, success, progress).await? == Woken::Due {
-                if paused.elapsed() >= options.backoff.0 {
+            let delay = if series.witnesses > 0 {
+                options.backoff.0.mul_f64(2.0 + (function.core.random_number() % 1000) as f64 / 500.0)
+            } else if tried.is_none()
+                && lookahead.failed.len() < QUICK_FOLLOWING
+                && lookahead.fresh_following().is_some()
+            {
+                Duration::ZERO
+            } else {
+                delays.next_delay().min(lookahead.time_to_following().unwrap_or(Duration::MAX))
+            };
+            let woken = self.pause(&mut lookahead, delay, since, progress).await?;
+            let has_succeeded = if woken == Woken::Due {
+                if tried.is_none_or(|at| at.elapsed() >= options.backoff.0) {
                     try_oldest!();
                 }
-                let witness = lookahead.next_witness();
-                match self.try_witness(witness, &mut lookahead, progress).await? {
-                    Some(true) => {}
-                    Some(false) => {
-                        rounds = 0;
-                        continue;
+                let witness =
+                    if series.witnesses > 0 { lookahead.next_untried() } else { lookahead.next_witness() };
+                self.try_witness(witness, &mut lookahead, progress).await?
+            } else {
+                Some(true)
+            };
+            match has_succeeded {
+                Some(false) => (series, tried) = (Series::new(), None),
+                None => series.idle += 1,
+                Some(true) => {
+                    if series.witnesses == 0 {
+                        series = Series::new();
                     }
-                    None => continue,
+                    (series.witnesses, series.idle) = (series.witnesses + 1, 0);
+                    series.has_own_witness |= woken == Woken::Due;
+                    if !series.is_complete(failure.cause, is_flapping()) {
+                        for _ in 0..if failure.cause == Cause::Error { series.witnesses } else { 1 } {
+                            try_oldest!();
+                        }
+                        self.find_next_witness(&mut lookahead, progress).await?;
+                    }
+                    since = Instant::now();
                 }
             }
-            try_oldest!();
-            if !is_suspect {
-                let Progress { ahead, suspects, .. } = &*progress;
-                let mut stop = self.stop.clone();
-                tokio::select! {
-                    () = lookahead.search(|offset| ahead.contains(offset), suspects, false) => {}
-                    () = stop.stopped() => return Err(Ended::Released),
-                }
-                let witness = lookahead.next_untried();
-                let second = self.try_witness(witness, &mut lookahead, progress).await?;
-                let repeats = match second {
-                    Some(false) => {
-                        (since, rounds) = (Instant::now(), 0);
-                        continue;
-                    }
-                    // Each further timeout would stop the partition for minutes.
-                    _ if failure.cause == Cause::Timeout => 0,
-                    // The service may answer only every second call.
-                    Some(true) => 2,
-                    None => 1,
-                };
-                for _ in 0..repeats {
-                    try_oldest!();
-                }
-                if second.is_none() && rounds == 0 && !has_waited {
-                    for _ in 0..LAST_ATTEMPTS {
-                        if failure.cause != Cause::Error {
-                            break;
-                        }
-                        if !stop.sleep(options.backoff.0 * 3).await {
-                            return Err(Ended::Released);
-                        }
-                        try_oldest!();
-                    }
-                    self.ask_nodes().await;
-                }
+            if series.witnesses == 0 {
+                continue;
             }
-            (since, rounds) = (Instant::now(), rounds + 1);
-            if rounds >= ROUNDS_WHILE_FLAPPING || !results.has_recovered(options.witness_wait) {
+            self.ask_nodes().await;
+            let is_exhausted = !lookahead.has_untried() && !is_flapping();
+            if !series.has_own_witness && results.has_new_failure(series.started) {
+                series = Series::new();
+            } else if series.is_complete(failure.cause, is_flapping())
+                || (is_exhausted && series.has_last_attempts(failure.cause, is_expected))
+            {
                 progress.suspects.prove(lookahead.position(), lookahead.failed);
                 return Ok(Err(failure));
             }
         }
     }
 
-    /// The lengths of the pauses of one wait.
-    pub(super) fn pauses(&self) -> Retry {
-        let (shortest, longest) = self.function.core.options.backoff;
-        Retry::backoff(shortest, longest.min(PAUSE_MAX))
-    }
-
-    /// Waits for the next attempt or for `event`, and looks for witnesses. Resent dead letters are processed meanwhile.
-    pub(super) async fn pause(
+    /// Reads up to the next untried witness, or to the end of the partition.
+    async fn find_next_witness(
         &self,
         lookahead: &mut Lookahead<'_>,
-        delays: &mut Retry,
-        event: impl Future<Output = ()>,
+        progress: &mut Progress,
+    ) -> Result<(), Ended> {
+        let (ahead, suspects, mut stop) = (&progress.ahead, &progress.suspects, self.stop.clone());
+        tokio::select! {
+            () = lookahead.search(|offset| ahead.contains(offset), suspects, false) => Ok(()),
+            () = stop.stopped() => Err(Ended::Released),
+        }
+    }
+
+    /// Waits for the next attempt, or for a success elsewhere after `since`, and looks for witnesses. Resent dead letters are processed
+    /// meanwhile.
+    async fn pause(
+        &self,
+        lookahead: &mut Lookahead<'_>,
+        delay: Duration,
+        since: Instant,
         progress: &mut Progress,
     ) -> Result<Woken, Ended> {
         let Progress { state, resent, ahead, suspects, .. } = progress;
         let (ahead, suspects, mut stop) = (&*ahead, &*suspects, self.stop.clone());
-        let delay = delays.next_delay().min(lookahead.time_to_following().unwrap_or(Duration::MAX));
+        let success = self.success_elsewhere(since, lookahead.failed.len() < FAILURES_OF_A_NODE);
         let searching = async {
             lookahead.search(|offset| ahead.contains(offset), suspects, true).await;
-            if lookahead.failed.len() >= QUICK_WITNESSES || ahead.is_full() {
+            if lookahead.failed.len() >= QUICK_WITNESSES {
                 std::future::pending::<()>().await;
             }
         };
@@ -168,8 +209,8 @@ impl Run {
             tokio::select! {
                 biased;
                 () = stop.stopped() => Err(Ended::Released),
-                () = event => Ok(Woken::Event),
                 () = searching => Ok(Woken::Due),
+                () = success => Ok(Woken::SuccessElsewhere),
                 () = sleep(delay) => Ok(Woken::Due),
             }
         };
@@ -177,28 +218,17 @@ impl Run {
     }
 
     /// Runs the function for a later record, and keeps a successful result. `None` if there is no such record.
-    pub(super) async fn try_witness(
-        &self,
-        offset: Option<u64>,
-        lookahead: &mut Lookahead<'_>,
-        progress: &mut Progress,
-    ) -> Result<Option<bool>, Ended> {
-        let has_succeeded = self.run_ahead(offset, lookahead, progress).await?;
-        if has_succeeded == Some(true) {
-            lookahead.restart();
-        }
-        Ok(has_succeeded)
-    }
-
-    /// Like [`Run::try_witness`], but the search keeps its choice of witnesses.
-    pub(super) async fn run_ahead(
+    async fn try_witness(
         &self,
         offset: Option<u64>,
         lookahead: &mut Lookahead<'_>,
         progress: &mut Progress,
     ) -> Result<Option<bool>, Ended> {
         let Some(offset) = offset.filter(|offset| !progress.ahead.contains(*offset)) else { return Ok(None) };
-        let Some(record) = lookahead.record(offset).await else { return Ok(None) };
+        let Some(record) = lookahead.record(offset).await else {
+            lookahead.postpone(offset);
+            return Ok(None);
+        };
         let sender = self.function.sender_of(&record);
         let mut tries = Tries::of_witness(&self.function, lookahead.failed.contains(&offset));
         tries.crashes = progress.suspects.crashes_of(&sender).unwrap_or_default();
@@ -210,6 +240,7 @@ impl Run {
         lookahead.failed.remove(&offset);
         progress.ahead.forget_overtaken(&sender, offset);
         progress.ahead.insert(&record, &sender, &progress.state, checked);
+        lookahead.restart();
         Ok(Some(true))
     }
 
