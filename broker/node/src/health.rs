@@ -8,6 +8,7 @@ pub(crate) mod issues;
 pub(crate) mod kept_log;
 pub(crate) mod leadership;
 pub(crate) mod lost_data;
+pub(crate) mod probes;
 pub(crate) mod quorum;
 pub(crate) mod readiness;
 pub(crate) mod rebuild_space;

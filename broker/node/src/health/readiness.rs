@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep};
 use crate::control_group::Control;
 use crate::health::catch_up::{CatchUp, is_reachable, reaches_majority};
 use crate::health::leadership;
+use crate::health::probes::{NOTICE_TIME, Probes};
 use crate::membership::advertised_address::AdvertisedAddress;
 use crate::membership::membership_check::MembershipCheck;
 use crate::placement::node_conditions::NodeConditions;
@@ -64,6 +65,9 @@ pub(crate) struct Readiness {
     waiting_for: Mutex<Option<String>>,
     /// Why the node is not ready although it works: its hub file is not applied yet.
     pub(crate) held: Mutex<Option<String>>,
+    probes: Probes,
+    /// The node still serves clients, but load balancers must stop sending them.
+    is_stopping: AtomicBool,
 }
 
 impl Readiness {
@@ -88,6 +92,8 @@ impl Readiness {
             registered: AtomicBool::new(false),
             waiting_for,
             held: Mutex::new(None),
+            probes: Probes::default(),
+            is_stopping: AtomicBool::new(false),
         }
     }
 
@@ -128,6 +134,20 @@ impl Readiness {
         self.registered.load(Ordering::Relaxed)
     }
 
+    /// Answers `/readyz`.
+    pub(crate) fn answer_probe(&self) -> Result<(), String> {
+        self.check_ready().inspect(|()| self.probes.succeeded())
+    }
+
+    /// If a load balancer checks this node, makes `/readyz` fail, and returns when the load balancer has had the time to notice.
+    pub(crate) async fn leave_load_balancers(&self) {
+        if self.probes.are_regular() {
+            self.is_stopping.store(true, Ordering::Relaxed);
+            tracing::info!(seconds = NOTICE_TIME.as_secs(), "waiting for load balancers to notice the stop");
+            sleep(NOTICE_TIME).await;
+        }
+    }
+
     /// Succeeds if the node is ready.
     ///
     /// # Errors
@@ -153,7 +173,7 @@ impl Readiness {
 
     /// Like [`Readiness::check_working`], but ignores other hubs.
     pub(crate) fn check_caught_up(&self) -> Result<(), String> {
-        if self.connections.closing().is_shut() {
+        if self.is_stopping.load(Ordering::Relaxed) || self.connections.closing().is_shut() {
             return Err("the node is stopping".to_owned());
         }
         if self.membership.was_removed() {

@@ -14,14 +14,24 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
+    /// Whether another node is up.
+    fn has_others(&self) -> bool {
+        let transport = self.driver.transport();
+        transport.peers().into_iter().any(|peer| transport.is_up(peer))
+    }
+
     /// Stops gracefully, so that a planned restart affects clients less than a crash:
     ///
-    /// 1. Open calls finish. The node serves clients meanwhile, because a call may need its ports or its devices.
-    /// 2. `/readyz` fails, all ports are closed, and clients that are logging in are told to retry.
-    /// 3. Leadership is transferred, so that other nodes answer the pending requests.
-    /// 4. Connections are closed one by one, each with its protocol's close message.
-    /// 5. The state is flushed, and the log gets a checkpoint.
+    /// 1. If a load balancer checks `/readyz` and other nodes are up, `/readyz` fails while the node still works as usual.
+    /// 2. Open calls finish. The node serves clients meanwhile, because a call may need its ports or its devices.
+    /// 3. `/readyz` fails, all ports are closed, and clients that are logging in are told to retry.
+    /// 4. Leadership is transferred, so that other nodes answer the pending requests.
+    /// 5. Connections are closed one by one, each with its protocol's close message.
+    /// 6. The state is flushed, and the log gets a checkpoint.
     pub async fn shutdown(mut self) {
+        if self.has_others() {
+            self.readiness.leave_load_balancers().await;
+        }
         self.driver.leave();
         if !self.open_calls.stop().await {
             tracing::info!("some calls did not finish in time, and may be repeated");
@@ -29,10 +39,8 @@ impl Node {
         self.frontends.close_ports().await;
         let conditions = self.readiness.conditions.current();
         hand_over_all(&self.driver, &conditions).await;
-        let transport = self.driver.transport();
         // Without other nodes, reconnecting clients can't overload anything.
-        let has_others = transport.peers().into_iter().any(|peer| transport.is_up(peer));
-        let spread = if has_others { self.stop_spread } else { Duration::ZERO };
+        let spread = if self.has_others() { self.stop_spread } else { Duration::ZERO };
         let Node {
             driver,
             segments,

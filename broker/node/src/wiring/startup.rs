@@ -268,7 +268,7 @@ async fn start_ops(config: &NodeConfig, hub: Arc<NodeHub>, metrics: Metrics) -> 
     let options = OpsOptions {
         listen: config.ops_listen,
         metrics: Arc::new(move || health.render_metrics(&metrics)),
-        ready: Arc::new(move || readiness.check_ready()),
+        ready: Arc::new(move || readiness.answer_probe()),
         status: Arc::new(move || {
             let hub = hub.clone();
             Box::pin(async move { status::status(&hub.admin.health, &hub.metadata()) })
