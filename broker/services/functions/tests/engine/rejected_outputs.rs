@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fleetline_delivery::{Delivery, DeliveryOptions};
 use fleetline_devices::{DeviceKey, Op, OpenSession, SettleCommand};
-use fleetline_runtime::{Service, losses};
+use fleetline_runtime::losses;
 use fleetline_types::PartitionId;
 use serde_json::{Value as Json, json};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fleetline_delivery::owners::{Courier, Failure, Outlet, Outputs, Owner};
+use fleetline_delivery::owners::{Courier, Outlet, Outputs, Owner};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::leader::while_leading;
 use fleetline_types::{Offset, PartitionId, Term};
@@ -65,7 +65,7 @@ struct Idle;
 
 #[async_trait]
 impl Owner for Idle {
-    fn outlet(&self) -> Option<Result<Arc<Outlet>, Failure>> {
+    fn outlet(&self) -> Option<Arc<Outlet>> {
         None
     }
 
