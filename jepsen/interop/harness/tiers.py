@@ -157,6 +157,7 @@ RELEASE = {
     "provisioning firmware": Feature(("provisioning.adafruit",), kept="provisioning.python.mqtt.keys"),
     "the Azure CLI": Feature(("service.azure_cli.*", "provisioning.azure_cli"), kept="service.python.jobs"),
     "open calls at a restart": Feature(("cluster.rolling_restart.open_calls",), kept="workflows.cluster.failover"),
+    "a restart behind HAProxy": Feature(("cluster.rolling_restart.haproxy",), kept="workflows.cluster.failover"),
     "outages of the hub's readers": Feature(("cluster.outage_campaign.*",), kept="cluster.routing.postgres.failover"),
     "mail of workflows": Feature(("workflows.mail_burst",), kept="workflows.connectors.mail"),
     "backups through a bad link": Feature(("stored.*.bad_link",), kept="stored.*.backup"),
