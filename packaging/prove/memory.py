@@ -288,7 +288,7 @@ async def snapshots(cluster: Cluster) -> None:
     ends = {one["partition"]: one["end"] for one in await cluster.partitions()}
     cluster.nodes[2].kill()
     await cluster.produce(16_000, 16_000)
-    await cluster.cli("cluster retention 1d 4MiB")
+    await cluster.cli("cluster retention 1d 4MiB --yes")
     while sum(one["start"] > ends.get(one["partition"], 0) for one in await cluster.partitions()) < 16:
         await asyncio.sleep(2)
     cluster.nodes[2].start()

@@ -81,7 +81,8 @@ test(
       await row('Endpoints with dead letters', 'tools-topic').getByRole('link').click();
       await row('Dead letters', 'cli-2').waitFor();
       await press(page, 'Delete all');
-      await press(dialog, 'Delete');
+      await dialog.getByText('This change would discard 2 dead letters of tools-topic.').waitFor();
+      await press(dialog, 'Discard');
       await page.getByText('No dead letters').waitFor();
 
       await follow('Named streams');

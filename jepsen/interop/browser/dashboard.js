@@ -80,7 +80,7 @@ test(
     });
     assert.match(await runner('functions', { arguments: ['logs', APP] }), /not in the app setting CORS_ALLOWED_ORIGINS/);
 
-    await runner('functions', { arguments: ['delete', APP] });
+    await runner('functions', { arguments: ['delete', APP, '--yes'] });
     await assert.rejects(verifyCertificate(hub, `${APP}.${hub.hostname}`), { code: 'ERR_TLS_CERT_ALTNAME_INVALID' });
   },
   'tiers/node',

@@ -60,7 +60,8 @@ async function opened(browser, address, { viewport = DESKTOP, colorScheme = 'dar
   });
   page.on('response', (answer) => {
     const request = answer.request();
-    if (answer.status() >= 400) page.problems.push(`${answer.status()} ${request.method()} ${request.url()}`);
+    const asksToDiscard = answer.headers()['fleetline-error-cause'] === 'would-discard';
+    if (answer.status() >= 400 && !asksToDiscard) page.problems.push(`${answer.status()} ${request.method()} ${request.url()}`);
   });
   await page.goto(address);
   return page;

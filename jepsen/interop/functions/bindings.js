@@ -205,7 +205,7 @@ function testBindings(name, language, checks) {
     } finally {
       console.log(await functions('logs', stage.app));
       await stage.device.close();
-      await functions('delete', stage.app);
+      await functions('delete', stage.app, '--yes');
       for (const service of [stage.storage, stage.cosmos, stage.topic]) service.stop();
     }
   };

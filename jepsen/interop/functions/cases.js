@@ -275,7 +275,7 @@ test(
     assert.match(status, /events +eventHubTrigger +enabled +[1-9]/);
     assert.match(await run('rollback', app), /is at version 1/);
     assert.match(await run('settings', app), /DEVICES=life/);
-    await run('delete', app);
+    await run('delete', app, '--yes');
     assert(!(await run('list')).includes(app), 'it is listed although it was removed');
   },
   'tiers/wasm',

@@ -83,7 +83,7 @@ for (const language of ['dotnet', 'custom']) {
       assert.match(await attempt(other, 'connect', await attempt(app, 'setting', 'FUNCTIONS_CUSTOMHANDLER_PORT')), /denied|timeout/);
     }
     const worker = await workerOf(other);
-    await functions('delete', other.name);
+    await functions('delete', other.name, '--yes');
     await ended(worker);
     plainHttp.close();
   });
@@ -119,7 +119,7 @@ test(
     // The handler has no route /attempt.
     assert.match(await attempt(app, 'pid'), /the function failed/);
     await logged(app, 'the handler responded with 404');
-    await functions('delete', app.name);
+    await functions('delete', app.name, '--yes');
   },
   'tiers/custom',
 );
@@ -178,7 +178,7 @@ async function withSample(name, settings, use) {
   const { events, close } = reading(clientOf({}, { name: 'alerts' }), () => true, { startPosition: earliestEventPosition }, '0');
   await use(app, async () => (await events.next('an alert')).body);
   await close();
-  await functions('delete', app.name);
+  await functions('delete', app.name, '--yes');
   await expect('DELETE', stream);
 }
 

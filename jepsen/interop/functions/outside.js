@@ -117,7 +117,7 @@ async function restartWith(failure) {
     await sendJson(device, {});
   } finally {
     servers.stop();
-    await runner('functions', { arguments: ['delete', failure] });
+    await runner('functions', { arguments: ['delete', failure, '--yes'] });
   }
 }
 

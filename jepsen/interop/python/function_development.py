@@ -256,7 +256,7 @@ def compiled_template(language: str, build: list[str]) -> None:
         assert "succeeded" in runner.functions(arguments=["invoke", app, function, "--data", "21.5"])
     assert "Hello" in runner.functions(arguments=["invoke", app, "hello"])
     until("the log line", lambda: "test-device sent" in runner.functions(arguments=["logs", app]))
-    runner.functions(arguments=["delete", app])
+    runner.functions(arguments=["delete", app, "--yes"])
 
 
 @case("functions.template.java", "tiers")

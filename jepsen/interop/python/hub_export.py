@@ -244,7 +244,7 @@ def check_pruning(copy: Copy, folder: Path, created: list[str]) -> None:
     (folder / "empty.json").write_text('{"devices": {}}')
     expected = {line.replace("create", "delete", 1) for line in created if line.startswith("create")}
     expected.remove("delete mqtt-clients spare")
-    equal(sorted(copy.changes(f"--prune {folder}/empty.json")), sorted(expected), "the pruned entries")
+    equal(sorted(copy.changes(f"--prune --yes {folder}/empty.json")), sorted(expected), "the pruned entries")
     left = json.loads(copy.run("export --json"))
     equal((list(left["devices"]), list(left["mqtt-clients"])), (["valve"], ["spare"]), "the remaining clients")
     assert not {"streams", "routing", "enrollments", "function-apps", "workflow-apps", "consumer-groups"} & set(left)

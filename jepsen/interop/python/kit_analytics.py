@@ -289,7 +289,7 @@ class Campaign:
     def set_retention(self, duration: str) -> None:
         def is_set() -> bool:
             try:
-                runner.fleetline(arguments=["cluster", "retention", duration, "1GiB"])
+                runner.fleetline(arguments=["cluster", "retention", duration, "1GiB", "--yes"])
             except RuntimeError as error:
                 # A change of leader can leave the outcome unknown.
                 print(error)

@@ -178,7 +178,7 @@ def function_app(prefix: str, receiver: Receiver) -> Iterator[None]:
     try:
         yield
     finally:
-        runner.functions(arguments=["delete", prefix])
+        runner.functions(arguments=["delete", prefix, "--yes"])
 
 
 def workflows(prefix: str, receiver: Receiver) -> dict[str, Json]:

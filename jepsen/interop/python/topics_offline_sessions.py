@@ -216,7 +216,7 @@ def offline_sessions() -> None:
     """Each session gets its own orders, in order, and one notice that all sessions wait for."""
     fleet = Fleet()
     fleet.visit_all(Visit("subscribed", 0, subscription, check_subscription))
-    runner.fleetline(arguments=["cluster", "retention", "10s", "1MiB"])
+    runner.fleetline(arguments=["cluster", "retention", "10s", "1MiB", "--yes"])
     try:
         fleet.publish(["fleet/notice"], "notice")
         for one in range(ROUNDS):

@@ -240,7 +240,7 @@ def functions() -> None:
         with deployed({"w": definition}, connections=connections) as app:
             steps = ended(start(f"{app}/w"), "Failed")
     finally:
-        runner.functions(arguments=["delete", "connector"])
+        runner.functions(arguments=["delete", "connector", "--yes"])
     equal(failures(steps), {"Missing": "NotFound"}, "failed steps")
     equal(steps["ById"]["outputs"]["body"], ["PUT", {"a": "b c"}, [1]], "by ID")
     equal(steps["ByConnection"]["outputs"]["body"], ["POST", {}, [2]], "by connection")

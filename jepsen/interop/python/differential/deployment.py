@@ -64,7 +64,7 @@ def _logs() -> dict[int, range]:
 def restart_and_empty_log() -> None:
     """Restarts the nodes one by one, and waits until retention has deleted all messages so far."""
     before = _logs()
-    fleetline("cluster", "retention", "1s", "10GiB")
+    fleetline("cluster", "retention", "1s", "10GiB", "--yes")
     for node in range(len(ports())):
         runner.stop(node=node)
         runner.start(node=node)

@@ -74,6 +74,19 @@ export function confirmDialog(title, consequence, action, run) {
 }
 
 /**
+ * Shows the hub's refusal of a change that would discard data.
+ * @param {string} refusal
+ * @returns {Promise<boolean>} Whether the user wants the change anyway.
+ */
+export function discardDialog(refusal) {
+  return new Promise((resolve) => {
+    const content = h("p", null, `${refusal[0].toUpperCase()}${refusal.slice(1)}.`);
+    const run = () => Promise.resolve(resolve(true));
+    formDialog({ title: "Discard data?", content, action: "Discard", run, isDestructive: true }).addEventListener("close", () => resolve(false));
+  });
+}
+
+/**
  * Shows a result, such as a new key.
  * @param {string} title
  * @param {...Content} content

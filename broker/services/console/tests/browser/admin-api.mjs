@@ -67,6 +67,19 @@ const SCHEMAS = {
   },
 };
 
+/**
+ * Refuses a request that discards this data, unless it confirms that. Returns whether it has.
+ * @param {import("node:http").IncomingHttpHeaders} headers
+ * @param {string} amount
+ * @param {Send} send
+ */
+function refusesToDiscard(headers, amount, send) {
+  if (headers["fleetline-confirm"] === "discard") return false;
+  const message = `this change would discard ${amount}; to confirm, repeat the request with the header \`fleetline-confirm: discard\``;
+  send(409, { Message: JSON.stringify({ message }) }, undefined, { "fleetline-error-cause": "would-discard" });
+  return true;
+}
+
 /** The state behind these answers. Tests read and change it. */
 export class AdminApi {
   /** @param {World} world */
@@ -99,7 +112,7 @@ export class AdminApi {
       },
     };
     this.settingsVersion = 1;
-    /** @type {{refusal?: string, access?: string[], warnings?: string[]}} What the hub says about a changed setting. */
+    /** @type {{refusal?: string, discards?: string, access?: string[], warnings?: string[]}} What the hub says about a changed setting. */
     this.effects = {};
   }
 
@@ -197,7 +210,8 @@ export class AdminApi {
     const etag = `"${this.settingsVersion}"`;
     if (request.method === "GET") return send(200, this.settings[name], undefined, { etag });
     if (request.headers["if-match"] !== etag) return send(412, { Message: "the setting has changed since it was read" });
-    const { refusal, access = [], warnings = [] } = this.effects;
+    const { refusal, discards, access = [], warnings = [] } = this.effects;
+    if (discards && refusesToDiscard(request.headers, discards, send)) return undefined;
     if (refusal) return send(400, { Message: refusal });
     this.settings[name] = JSON.parse(body);
     this.settingsVersion += 1;

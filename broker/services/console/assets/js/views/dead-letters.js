@@ -1,7 +1,7 @@
 // The messages that endpoints have refused: reading, resending and deleting them.
 
 import { formDialog, resultDialog } from "../dialog.js";
-import { append, empty, h, panel } from "../dom.js";
+import { append, empty, h, panel, problem } from "../dom.js";
 import { count, date, preview } from "../format.js";
 import * as hub from "../hub.js";
 import * as store from "../store.js";
@@ -101,6 +101,11 @@ export function deadLettersOf(element, [name]) {
       return loader.refresh();
     }),
   });
+  // The hub names the number of dead letters, and asks.
+  const deleteAll = () => hub.call("POST", `${path}/delete`, { all: true }).then(() => {
+    isProgressDue = true;
+    return loader.refresh();
+  }, (error) => error.status !== 409 && resultDialog("The request failed", problem(error)));
   const letters = (/** @type {{items: Letter[], next: string | null}} */ page) => (page.items.length === 0 ? none() : [
     dataTable("Dead letters", page.items, [
       ["ID", (one) => button(one.id, () => show(one), "quiet"), "nowrap"],
@@ -114,7 +119,7 @@ export function deadLettersOf(element, [name]) {
   const list = h("div");
   /** @type {ReturnType<typeof loadInto>} */
   const loader = loadInto(list, read, (page) => [resendProgress(page.resend), letters(page)], LETTERS_REFRESH_MS);
-  const tools = mayChange && [button("Resend all", () => ask("Resend")), button("Delete all", () => ask("Delete"), "danger")];
+  const tools = mayChange && [button("Resend all", () => ask("Resend")), button("Delete all", deleteAll, "danger")];
   append(element, [h("div", { class: "page" }, detailHeading("dead-letters", name), panel("Dead letters", tools, list))]);
   return { title: name, leave: loader.leave };
 }

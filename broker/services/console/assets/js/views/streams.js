@@ -83,12 +83,12 @@ function actions(found, refresh) {
     const fields = retentionFields(found);
     formDialog({
       title: `Retention of ${found.name}`,
-      content: [h("p", null, "A shorter retention deletes records."), fields.content],
+      content: fields.content,
       action: "Save",
       run: () => hub.call("PATCH", path(found.name), fields.read()).then(refresh),
     });
   };
-  const remove = () => confirmDialog(`Delete the stream ${found.name}?`, "All its records and consumer groups are deleted.", "Delete", () =>
+  const remove = () => confirmDialog(`Delete the stream ${found.name}?`, "Its consumer groups are deleted too.", "Delete", () =>
     hub.call("DELETE", path(found.name)).then(() => router.go("#/streams")));
   return [button("Change retention", change), button("Delete", remove, "danger")];
 }

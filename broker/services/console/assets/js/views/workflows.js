@@ -166,7 +166,7 @@ function controls(found, refresh) {
   const post = (...parts) => hub.call("POST", pathOf(app, name, ...parts));
   const showUrl = () => post("triggers", request, "listCallbackUrl").then(({ value }) => resultDialog("Trigger URL", secret("Anybody with this URL can start runs.", value)), report);
   const disable = () => confirmDialog(`Disable ${name}?`, "Its triggers start no more runs. Messages, alarms and other events wait until you enable it again. Active runs continue.", "Disable", () => post("disable").then(refresh));
-  const remove = () => confirmDialog(`Delete ${name}?`, "Its active runs are cancelled.", "Delete", async () => {
+  const remove = () => confirmDialog(`Delete ${name}?`, "Its definition is removed from the app.", "Delete", async () => {
     await hub.call("DELETE", pathOf(app, name));
     router.go("#/workflows");
   });
