@@ -178,7 +178,7 @@ fn row<'a>(line: &'a str, columns: &[usize; 9]) -> Result<(&'a str, &'a str, Poi
     };
     let number = |column: usize| -> Result<f64, String> {
         let text = field(column)?;
-        let value = text.parse::<f64>().ok().filter(|value| value.is_finite());
+        let value = fleetline_values::parse_float(text);
         value.ok_or_else(|| format!("{} is {text:?}, not a number", COLUMNS[column]))
     };
     let at = field(0)?.parse().map_err(|_| "the timestamp is not a number of milliseconds".to_owned())?;

@@ -166,6 +166,34 @@ def upsert_orders():
         equal(server.rows(query), [{"b": 4, "d": 4, "has_a": True}], "the rows with times as texts")
 
 
+@case("routing.postgres.upsert_clocks", "lone")
+def upsert_clocks():
+    """A time in the future is a dead letter, and a row that already has such a time takes its next message."""
+    device = runner.device(prefix="pg-clocks")
+    now = int(time.time())
+    ahead = now + 23 * 86_400
+    types = {"by_time": ("timestamptz", "to_timestamp({})"), "by_number": ("bigint", "{}::bigint * 1000")}
+    with postgres() as server:
+        server.execute("GRANT CREATE ON SCHEMA public TO hub")
+        for table, (kind, value) in types.items():
+            version = f"'{{{now * 1000},0,0,0}}'"
+            server.execute(
+                f"CREATE TABLE {table} (k text PRIMARY KEY, at {kind}, v int, fleetline_version bigint[]);"
+                f"INSERT INTO {table} VALUES ('frozen', {value.format(ahead)}, 0, {version}),"
+                f" ('newer', {value.format(now + 60)}, 0, {version}); GRANT SELECT, INSERT, UPDATE ON {table} TO hub"
+            )
+        endpoints = {table: {**server.endpoint(table), "upsertKey": ["k"], "timeField": "at"} for table in types}
+        with routing([route(device, table, select="$body.k, $body.at, $body.v") for table in types], endpoints):
+            send(device, {"k": "odd", "at": ahead * 1000, "v": 1})
+            send(device, *({"k": k, "at": now * 1000, "v": 2} for k in ("odd", "frozen", "newer")))
+            wait_until_delivered(types, 3)
+            for table in types:
+                [letter] = dead_letters(table)
+                assert "more than a day" in letter["reason"], letter["reason"]
+                rows = {row["k"]: row["v"] for row in server.rows(f"SELECT k, v FROM {table}")}
+                equal(rows, {"odd": 2, "frozen": 2, "newer": 0}, table)
+
+
 @case("routing.postgres.upsert_columns", "lone")
 def upsert_columns():
     """A message that is delivered late still sets its own columns, also in rows with one version for all columns."""
@@ -215,24 +243,25 @@ def defaults():
 
 
 @case("routing.postgres.times", "lone")
-def time_rules():
-    """Strict rules don't depend on the server's time zone and date style. Lenient rules leave texts to the server."""
+def times():
+    """The server's time zone and date style apply only to an endpoint that asks for them."""
     device = runner.device(prefix="pg-times")
-    tables = ["strict", "lenient"]
+    options = {"plain": {}, "local": {"timeZone": "server", "dateOrder": "server", "localTimestamps": True}}
+    tables = list(options)
     with postgres() as server:
         server.execute(
-            "CREATE TABLE strict (place serial, plain timestamp, zoned timestamptz);"
-            "CREATE TABLE lenient (LIKE strict INCLUDING ALL);"
+            "CREATE TABLE plain (place serial, plain timestamp, zoned timestamptz);"
+            "CREATE TABLE local (LIKE plain INCLUDING ALL);"
             "ALTER ROLE hub SET timezone = 'Europe/Berlin'; ALTER ROLE hub SET datestyle = 'ISO, DMY';"
-            "GRANT CREATE ON SCHEMA public TO hub; GRANT INSERT ON strict, lenient TO hub;"
-            "GRANT USAGE ON strict_place_seq TO hub"
+            "GRANT CREATE ON SCHEMA public TO hub; GRANT INSERT ON plain, local TO hub;"
+            "GRANT USAGE ON plain_place_seq TO hub"
         )
         routes = [route(device, table, select="$body.t AS plain, $body.t AS zoned") for table in tables]
-        with routing(routes, {table: {**server.endpoint(table), "timeRules": table} for table in tables}):
+        with routing(routes, {table: {**server.endpoint(table), **options[table]} for table in tables}):
             send(device, *({"t": t} for t in ["01.07.2026 12:00", "2026-07-01T12:00+02:00", "2026-07-01 12:00"]))
-            wait_until_delivered(["strict"], 2)
-            wait_until_delivered(["lenient"], 3)
-            [letter] = dead_letters("strict")
+            wait_until_delivered(["plain"], 2)
+            wait_until_delivered(["local"], 3)
+            [letter] = dead_letters("plain")
             assert "ambiguous" in letter["reason"], letter["reason"]
         shown = "to_char(plain, 'MM-DD HH24') || to_char(zoned AT TIME ZONE 'UTC', ', MM-DD HH24') AS t"
         found = [[row["t"] for row in server.rows(f"SELECT {shown} FROM {table} ORDER BY place")] for table in tables]

@@ -52,7 +52,7 @@ pub use retained::retained_limit;
 pub use two_hubs::{
     called_by_other_cluster, founded_beside_old_nodes, other_hub_at_address, restored_beside_old_nodes,
 };
-pub use upgrade::{ACCESS_CONVERTED, access_converted, level_too_low, setting_not_migrated};
+pub use upgrade::{SETTING_CONVERTED, level_too_low, setting_converted, setting_not_migrated};
 
 /// How bad it is.
 #[derive(

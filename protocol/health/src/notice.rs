@@ -7,12 +7,13 @@ use crate::{Finding, State};
 /// The IDs that are always notices.
 const NOTICES: [&str; 22] = [
     // Advice about the configuration.
-    "access-converted",
     "called-by-other-cluster",
     "cluster-key-differs",
     "device-authority-ends",
     "device-authority-inactive",
+    "files-folder-not-shared",
     "function-binding-outdated",
+    "function-value-invalid",
     "hub-file-differs",
     "hub-file-outdated",
     "memory-tight",
@@ -20,6 +21,7 @@ const NOTICES: [&str; 22] = [
     "no-spare-copy",
     "releases-differ",
     "retention-shortened",
+    "setting-converted",
     "short-key",
     "uploads-one-copy",
     "workflow-access-not-enforced",

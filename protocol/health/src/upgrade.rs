@@ -14,20 +14,20 @@ pub fn level_too_low(node: NodeId, level: u32) -> Finding {
     Finding { node: Some(node.0), ..Finding::new("feature-level-too-low", State::Unavailable, what, todo) }
 }
 
-/// The ID of [`access_converted`].
-pub const ACCESS_CONVERTED: &str = "access-converted";
+/// The ID of [`setting_converted`].
+pub const SETTING_CONVERTED: &str = "setting-converted";
 
-/// These entries of an access setting were stored by an earlier release, and `todo` says what has changed for them.
-pub fn access_converted(subject: &str, entries: &[String], todo: &str) -> Finding {
+/// These entries of a setting were stored by an earlier release, and `todo` says what has changed for them.
+pub fn setting_converted(subject: &str, entries: &[String], todo: &str) -> Finding {
     let what = format!("the upgrade to release 0.6.0 affects these settings: {}", entries.join(", "));
     let todo = format!("{todo}. After the upgrade is finished, any change of an entry ends its notice");
-    Finding { subject: subject.to_owned(), ..Finding::new(ACCESS_CONVERTED, State::Notice, what, todo) }
+    Finding { subject: subject.to_owned(), ..Finding::new(SETTING_CONVERTED, State::Notice, what, todo) }
 }
 
 /// The hub's settings had no room for the migration of this setting.
 pub fn setting_not_migrated(setting: &str) -> Finding {
     let effect = if setting == "routing" {
-        "its endpoints didn't get `dataRules` and `timeRules`, and now follow the strict rules"
+        "its endpoints didn't get the options that keep what their destinations hold, such as `timeZone`"
     } else {
         "its old entries may have another meaning now"
     };

@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use thiserror::Error;
 
+use crate::eval::Evaluation;
 use crate::expr::Aggregate;
-use crate::functions::text_bytes;
-use crate::number::{self, as_number, from_float, from_integer};
+use crate::number::{self, from_float, from_integer};
 use crate::statement::Column;
 use crate::{Row, Statement};
 
@@ -147,20 +147,17 @@ impl Totals {
     pub(crate) fn of(columns: &[Column], row: &dyn Row) -> Totals {
         let partials = columns.iter().filter_map(|column| {
             let aggregate = column.aggregate?;
-            let Some(value) = column.expr.value(row) else {
-                if column.expr.has_unconverted(row) {
-                    row.note_unconverted();
-                }
-                return Some(Partial::default());
+            let evaluation = Evaluation::of_message(row);
+            let value = evaluation.value(&column.expr).filter(|value| !value.is_null());
+            let value = match aggregate {
+                Aggregate::Count => value,
+                _ => value.and_then(|value| evaluation.number(&column.expr, value)),
             };
-            if value.is_null() || aggregate == Aggregate::Count {
-                return Some(Partial::of(aggregate, Some(value).filter(|value| !value.is_null())));
+            if let Some(cause) = evaluation.take_unconverted() {
+                row.note_unconverted(cause.named(&column.name));
+                return Some(Partial::default());
             }
-            let number = row.spend(text_bytes(Some(&value))).then(|| as_number(&value)).flatten();
-            if number.is_none() {
-                row.note_unconverted();
-            }
-            Some(Partial::of(aggregate, number.map(Cow::Owned)))
+            Some(Partial::of(aggregate, value))
         });
         Totals(partials.collect())
     }

@@ -1,11 +1,37 @@
-//! Compares JSON values.
+//! Compares JSON values, in the way of twin queries or in the way of routes and alarm rules.
 
 use std::cmp::Ordering;
+use std::mem::discriminant;
 
 use serde_json::Value;
 
-use crate::number::order;
+use crate::number::{from_text, order};
 use crate::{Comparison, Literal};
+
+/// A comparison takes no longer string for a number, so its work stays small.
+const NUMBER_BYTES_MAX: usize = 128;
+
+/// Compares the values of a message. A number in a string is compared with a number by its value, and a value is unequal to
+/// every value of another type. Returns `None` if the comparison has no meaning for these values.
+pub(crate) fn compare_in_message(left: &Value, comparison: Comparison, right: &Value) -> Option<bool> {
+    let number = |text: &str| if text.len() <= NUMBER_BYTES_MAX { from_text(text) } else { None };
+    let of = |left: &Value, right: &Value| compares(Some(left), comparison, Some(right));
+    let result = match (left, right) {
+        (Value::Number(_), Value::String(text)) => number(text).map(|right| of(left, &right)),
+        (Value::String(text), Value::Number(_)) => number(text).map(|left| of(&left, right)),
+        (Value::Number(_), Value::Number(_))
+        | (Value::String(_), Value::String(_))
+        | (Value::Bool(_), Value::Bool(_)) => Some(of(left, right)),
+        _ => of(left, right).then_some(true),
+    };
+    let is_other_type = discriminant(left) != discriminant(right);
+    result.or((is_other_type && comparison == Comparison::NotEqual).then_some(true))
+}
+
+/// Whether a value of a message equals one of the others.
+pub(crate) fn is_among<'a>(value: &Value, mut others: impl Iterator<Item = &'a Value>) -> bool {
+    others.any(|other| compare_in_message(value, Comparison::Equal, other) == Some(true))
+}
 
 pub(crate) fn is_in(value: Option<&Value>, list: &[Literal], negated: bool) -> bool {
     let is = |comparison| move |literal: &Literal| compares(value, comparison, literal.0.as_ref());

@@ -1,31 +1,31 @@
 //! The functions that convert the values of a message: times, numbers, text and Base64. Queries over twins don't have them.
 //!
-//! A value that can't be converted is undefined. No result depends on a clock or on the node's time zone.
+//! A value that can't be converted is undefined, and the evaluation records the cause. No result depends on a clock or on the node's time zone.
 
 use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE_NO_PAD};
-use fleetline_values::Decimal;
-use fleetline_values::time::{ParsedTime, Suffix};
+use fleetline_values::time::{DateOrder, InvalidTime, Time, TimeReader, is_compact_date};
+use fleetline_values::{Decimal, parse_time};
 use jiff::Timestamp;
 use jiff::fmt::strtime;
 use jiff::fmt::temporal::DateTimeParser;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 
-use crate::Row;
+use crate::Path;
+use crate::eval::Evaluation;
 use crate::expr::Expr;
 use crate::functions::text_bytes;
-use crate::number::{from_float, from_integer};
+use crate::number::{from_integer, from_text};
+use crate::unconverted::{NO_NUMBER, NO_RESULT, NO_STRING, TOO_LONG};
 
-const NANOS_PER_SECOND: i128 = 1_000_000_000;
 /// The longest format of `FORMAT_TIME`, in bytes.
 const FORMAT_BYTES_MAX: usize = 128;
 /// A longer result of `TO_BASE64` or `BASE64_TO_HEX` is undefined, so nested calls can't multiply a large body.
 const ENCODED_BYTES_MAX: usize = 1 << 20;
-/// A float has no further decimal places.
-const PLACES_MAX: u64 = 17;
+const NO_BASE64: &str = "it is not Base64";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE", ascii_case_insensitive)]
@@ -51,8 +51,7 @@ impl Conversion {
     pub(crate) fn arity(self) -> (usize, usize) {
         match self {
             Conversion::Coalesce => (2, usize::MAX),
-            Conversion::FormatTime => (2, 3),
-            Conversion::ToUtc => (2, 2),
+            Conversion::FormatTime | Conversion::ToUtc => (2, 3),
             Conversion::FromUnixtime | Conversion::Round | Conversion::ToUnixtime => (1, 2),
             _ => (1, 1),
         }
@@ -66,14 +65,17 @@ impl Conversion {
             }
             _ => false,
         };
-        let has_invalid_zone = |index| is_invalid(index, |name| zone(name).is_some());
+        let has_invalid_zone = |index| is_invalid(index, |name| parse_time_zone(name).is_some());
         let unknown_zone = ("the time zone", "is unknown: use a name such as 'Europe/Berlin', or '+01:00'");
         match self {
             Conversion::FromUnixtime | Conversion::ToUnixtime => {
                 is_invalid(1, |unit| nanos_power(unit).is_some())
                     .then_some(("the unit", "is unknown: use 's', 'ms', 'us' or 'ns'"))
             }
-            Conversion::ToUtc => has_invalid_zone(1).then_some(unknown_zone),
+            Conversion::ToUtc => has_invalid_zone(1).then_some(unknown_zone).or_else(|| {
+                let is_unknown = arguments.get(2).is_some_and(|order| date_order(order).is_none());
+                is_unknown.then_some(("the date order", "is unknown: use 'dayFirst' or 'monthFirst'"))
+            }),
             Conversion::FormatTime => {
                 is_invalid(1, |format| formatted(Timestamp::UNIX_EPOCH, format, TimeZone::UTC).is_some())
                     .then_some(("the format", "is invalid: use up to 128 bytes such as '%Y-%m-%d %H:%M'"))
@@ -83,69 +85,124 @@ impl Conversion {
         }
     }
 
-    pub(crate) fn call<'a>(self, arguments: &'a [Expr], row: &'a dyn Row) -> Option<Cow<'a, Value>> {
-        let value = |index: usize| {
-            arguments.get(index)?.value(row).filter(|value| row.spend(text_bytes(Some(&**value))))
+    /// The result is missing without a failure only if the first argument is missing or null.
+    pub(crate) fn call<'a>(
+        self,
+        arguments: &'a [Expr],
+        evaluation: &Evaluation<'a>,
+    ) -> Option<Cow<'a, Value>> {
+        if self == Conversion::Coalesce {
+            return evaluation.first(arguments, |value| !value.is_null());
+        }
+        let call = Call { arguments, evaluation };
+        let value = evaluation.value(arguments.first()?).filter(|value| !value.is_null())?;
+        if !evaluation.row.spend(text_bytes(Some(&value))) {
+            return None;
+        }
+        let converted = self.convert(value, &call);
+        converted.map_or_else(
+            |(at, cause)| evaluation.fail(&arguments[at], cause),
+            |value| Some(Cow::Owned(value)),
+        )
+    }
+
+    fn convert<'a>(self, value: Cow<'a, Value>, call: &Call<'a, '_>) -> Result<Value, Refusal> {
+        let Call { arguments, evaluation } = *call;
+        let refused = |cause: &'static str| (0, cause);
+        let text = |value, cause| evaluation.text_of(&arguments[0], value).ok_or(refused(cause));
+        let bytes = |value: &Value| value.as_str().and_then(from_base64).ok_or(refused(NO_BASE64));
+        let time = |value, reader: TimeReader| {
+            let text = text(value, InvalidTime::Unknown.reason())?;
+            read_time(&text, &reader, evaluation).map_err(|error| refused(error.reason()))
         };
-        let text = |index: usize| arguments.get(index)?.text(row).filter(|text| row.spend(text.len()));
-        let has = |index: usize| index < arguments.len();
-        let converted: Value = match self {
-            Conversion::Coalesce => {
-                return arguments.iter().find_map(|part| part.value(row).filter(|value| !value.is_null()));
+        let zone = |at| call.option(at, parse_time_zone, "it is missing, or is not a time zone");
+        let unit =
+            || call.option(1, nanos_power, "it is missing, or is not one of the units s, ms, us and ns");
+        Ok(match self {
+            Conversion::AsString if value.is_array() || value.is_object() => {
+                let original = evaluation.original(&arguments[0]);
+                let json = evaluation
+                    .row
+                    .spend(0)
+                    .then(|| original.map_or_else(|| value.to_string(), |text| text.as_str().to_owned()));
+                json.filter(|json| evaluation.row.spend(json.len())).ok_or(refused(TOO_LONG))?.into()
             }
-            Conversion::AsString => match text(0) {
-                Some(text) => text.into_owned().into(),
-                None => json_of(arguments.first()?, row)?.into(),
-            },
-            Conversion::Round => round(value(0)?.as_ref(), if has(1) { value(1)?.as_u64()? } else { 0 })?,
+            Conversion::AsString | Conversion::Coalesce => text(value, NO_STRING)?.into(),
+            Conversion::Round => {
+                let places = |text: &str| i32::try_from(Decimal::parse(text)?.to_integer()?).ok();
+                let places =
+                    call.option(1, places, "it is missing, or is not a whole number of decimal places")?;
+                let text = text(value, NO_NUMBER)?;
+                let rounded = Decimal::parse(&text).ok_or(refused(NO_NUMBER))?.rounded(places.unwrap_or(0));
+                // A result of so many digits is the same float as the number itself.
+                from_text(rounded.as_deref().unwrap_or(&text)).ok_or(refused(NO_RESULT))?
+            }
             Conversion::HexToNumber => {
-                let digits = text(0)?;
-                u64::from_str_radix(digits.strip_prefix("0x").unwrap_or(&digits), 16).ok()?.into()
+                let cause = "it is not a hexadecimal number of 64 bits";
+                let text = text(value, cause)?;
+                let digits = text.strip_prefix("0x").or(text.strip_prefix("0X")).unwrap_or(&text);
+                u64::from_str_radix(digits, 16).map_err(|_| refused(cause))?.into()
             }
-            Conversion::FromBase64 => String::from_utf8(from_base64(value(0)?.as_str()?)?).ok()?.into(),
+            Conversion::FromBase64 => {
+                let text = String::from_utf8(bytes(&value)?);
+                text.map_err(|_| refused("its bytes are not UTF-8: use BASE64_TO_HEX"))?.into()
+            }
             Conversion::Base64ToHex => {
-                let bytes =
-                    from_base64(value(0)?.as_str()?).filter(|bytes| bytes.len() <= ENCODED_BYTES_MAX / 2)?;
-                data_encoding::HEXLOWER.encode(&bytes).into()
+                let bytes = Some(bytes(&value)?).filter(|bytes| bytes.len() <= ENCODED_BYTES_MAX / 2);
+                data_encoding::HEXLOWER.encode(&bytes.ok_or(refused(TOO_LONG))?).into()
             }
             Conversion::ToBase64 => {
-                let text = text(0).filter(|text| text.len() <= ENCODED_BYTES_MAX / 4 * 3)?;
-                STANDARD.encode(text.as_bytes()).into()
+                let text =
+                    Some(text(value, NO_STRING)?).filter(|text| text.len() <= ENCODED_BYTES_MAX / 4 * 3);
+                STANDARD.encode(text.ok_or(refused(TOO_LONG))?.as_bytes()).into()
             }
             Conversion::FromUnixtime => {
-                let power = if has(1) { Some(nanos_power(&text(1)?)?) } else { None };
-                in_utc(unix_time(&text(0)?, power)?)
+                in_utc(unix_time(&text(value, NO_NUMBER)?, unit()?).map_err(refused)?)
             }
             Conversion::ToUnixtime => {
-                let power = if has(1) { nanos_power(&text(1)?)? } else { 9 };
-                let nanos = time(&text(0)?, &TimeZone::UTC)?.as_nanosecond();
-                from_integer(nanos.div_euclid(10_i128.pow(power)))?
+                let nanos = time(value, TimeReader::default())?.unix_nanos();
+                from_integer(nanos.div_euclid(10_i128.pow(unit()?.unwrap_or(9)))).ok_or(refused(NO_RESULT))?
             }
-            Conversion::ToUtc => in_utc(time(&text(0)?, &zone(&text(1)?)?)?),
+            Conversion::ToUtc => in_utc(time(
+                value,
+                TimeReader { zone: zone(1)?, date_order: arguments.get(2).and_then(date_order) },
+            )?),
             Conversion::FormatTime => {
-                let zone = if has(2) { zone(&text(2)?)? } else { TimeZone::UTC };
-                formatted(time(&text(0)?, &TimeZone::UTC)?, &text(1)?, zone)?.into()
+                let instant = TimeZone::UTC.to_timestamp(time(value, TimeReader::default())?.utc);
+                let instant = instant.map_err(|_| refused("the time is too late to be formatted"))?;
+                let zone = zone(2)?.unwrap_or(TimeZone::UTC);
+                call.option(
+                    1,
+                    |format| formatted(instant, format, zone),
+                    "it is missing, or is not a format such as %Y-%m-%d",
+                )?
+                .into()
             }
-        };
-        Some(Cow::Owned(converted))
+        })
     }
 }
 
-/// The JSON of an array or an object.
-fn json_of(argument: &Expr, row: &dyn Row) -> Option<String> {
-    let value = argument.value(row).filter(|value| value.is_array() || value.is_object());
-    let value = value.filter(|_| row.spend(0))?;
-    let json = argument.original(row).map_or_else(|| value.to_string(), |text| text.as_str().to_owned());
-    row.spend(json.len()).then_some(json)
+/// The position of the argument that a conversion refuses, and the cause.
+type Refusal = (usize, &'static str);
+
+#[derive(Clone, Copy)]
+struct Call<'a, 'e> {
+    arguments: &'a [Expr],
+    evaluation: &'e Evaluation<'a>,
 }
 
-/// Rounds a half away from zero.
-fn round(value: &Value, places: u64) -> Option<Value> {
-    if value.is_i64() || value.is_u64() {
-        return Some(value.clone());
+impl Call<'_, '_> {
+    /// Parses a further argument, such as a unit. It is `None` if the call omits it. A missing value is refused.
+    fn option<T>(
+        &self,
+        at: usize,
+        parse: impl FnOnce(&str) -> Option<T>,
+        cause: &'static str,
+    ) -> Result<Option<T>, Refusal> {
+        let Some(argument) = self.arguments.get(at) else { return Ok(None) };
+        let text = self.evaluation.text(argument).filter(|text| self.evaluation.row.spend(text.len()));
+        text.and_then(|text| parse(&text)).map(Some).ok_or((at, cause))
     }
-    let (number, scale) = (value.as_f64()?, 10_f64.powi(places.min(PLACES_MAX) as i32));
-    from_float((number * scale).round() / scale).or_else(|| from_float(number))
 }
 
 /// Accepts both alphabets, with or without padding.
@@ -165,36 +222,48 @@ fn nanos_power(unit: &str) -> Option<u32> {
     }
 }
 
-fn zone(name: &str) -> Option<TimeZone> {
+/// Parses a name such as `Europe/Berlin`, an offset such as `+01:00`, or a POSIX rule.
+pub fn parse_time_zone(name: &str) -> Option<TimeZone> {
     DateTimeParser::new().parse_time_zone(name).ok()
 }
 
-/// Without the `power` of a unit, the size of the number decides.
-fn unix_time(text: &str, power: Option<u32>) -> Option<Timestamp> {
-    let number = Decimal::parse(text.trim())?;
-    let nanos = match power {
-        Some(power) => number.times_power_of_ten(power)?,
-        None => i128::from(number.to_unix_nanos()?),
-    };
-    Timestamp::new(i64::try_from(nanos / NANOS_PER_SECOND).ok()?, (nanos % NANOS_PER_SECOND) as i32).ok()
+/// A date order is a constant.
+fn date_order(argument: &Expr) -> Option<DateOrder> {
+    let Expr::Constant(literal) = argument else { return None };
+    match literal.0.as_ref()?.as_str()? {
+        "dayFirst" => Some(DateOrder::DayFirst),
+        "monthFirst" => Some(DateOrder::MonthFirst),
+        _ => None,
+    }
 }
 
-/// A Unix time or a written time. `local` is the zone of a written time without an offset.
-pub(crate) fn time(text: &str, local: &TimeZone) -> Option<Timestamp> {
-    if Decimal::parse(text.trim()).is_some() {
-        return unix_time(text, None);
+/// Without the `power` of a unit, the size of the number decides.
+fn unix_time(text: &str, power: Option<u32>) -> Result<Time, &'static str> {
+    let number = Decimal::parse(text).ok_or(NO_NUMBER)?;
+    match power {
+        Some(power) => {
+            let time = number.times_power_of_ten(power).and_then(Time::from_unix_nanos);
+            time.ok_or("in this unit, it is outside the years 1 to 9999")
+        }
+        None if is_compact_date(text) => Err(InvalidTime::NoUnixTime.reason()),
+        None => TimeReader::default().read(text, 0).map_err(InvalidTime::reason),
     }
-    let ParsedTime { civil, suffix } = ParsedTime::parse(text).ok()?;
-    if suffix == Suffix::None {
-        local.to_timestamp(civil).ok()
-    } else {
-        TimeZone::UTC.to_timestamp(civil).ok()
-    }
+}
+
+/// The enqueued time decides a local time that the clocks show twice, so a replay gives the same result.
+pub(crate) fn read_time(
+    text: &str,
+    reader: &TimeReader,
+    evaluation: &Evaluation<'_>,
+) -> Result<Time, InvalidTime> {
+    let enqueued_ms =
+        || parse_time(evaluation.row.field(&Path(vec!["$enqueuedTime".to_owned()]))?.as_str()?).ok();
+    reader.read_with(text, || enqueued_ms().unwrap_or(0))
 }
 
 /// The form of `$enqueuedTime`. It has a fixed length, so times can be compared as strings.
-fn in_utc(time: Timestamp) -> Value {
-    format!("{time:.7}").into()
+fn in_utc(time: Time) -> Value {
+    format!("{:.7}Z", time.utc).into()
 }
 
 fn formatted(time: Timestamp, format: &str, zone: TimeZone) -> Option<String> {
@@ -212,7 +281,7 @@ mod tests {
 
     #[test]
     fn values_are_converted() {
-        let row = json!({ "t": 1_798_510_101, "none": null, "zone": "Mars/Olympus", "state": "ON", "n": 21.456, "list": [1, { "a": 2 }] });
+        let row = json!({ "t": 1_798_510_101, "$enqueuedTime": "2026-10-25T01:30:02Z", "none": null, "zone": "Mars/Olympus", "state": "ON", "n": 21.456, "list": [1, { "a": 2 }] });
         for (text, expected) in [
             ("FROM_UNIXTIME(t)", json!("2026-12-29T02:08:21.0000000Z")),
             ("from_unixtime('1798510101500')", json!("2026-12-29T02:08:21.5000000Z")),
@@ -222,8 +291,19 @@ mod tests {
             ("TO_UTC('2026-07-01T12:00:00', 'Europe/Berlin')", json!("2026-07-01T10:00:00.0000000Z")),
             ("TO_UTC('2026-01-01 12:00:00', '-05:00')", json!("2026-01-01T17:00:00.0000000Z")),
             ("TO_UTC('2026-07-01T12:00:00Z', 'Europe/Berlin')", json!("2026-07-01T12:00:00.0000000Z")),
-            // The clocks show this time twice, and the first counts.
-            ("TO_UTC('2026-10-25T02:30:00', 'Europe/Berlin')", json!("2026-10-25T00:30:00.0000000Z")),
+            // The clocks show this time twice, and the instant nearer to the enqueued time counts.
+            ("TO_UTC('2026-10-25T02:30:00', 'Europe/Berlin')", json!("2026-10-25T01:30:00.0000000Z")),
+            (
+                "TO_UTC('01.07.2026 12:00', 'Europe/London', 'dayFirst')",
+                json!("2026-07-01T11:00:00.0000000Z"),
+            ),
+            ("TO_UTC('07/01/2026', 'UTC', 'monthFirst')", json!("2026-07-01T00:00:00.0000000Z")),
+            ("TO_UTC(20260701, 'Europe/Berlin')", json!("2026-06-30T22:00:00.0000000Z")),
+            ("ROUND(1.005, 2)", json!(1.01)),
+            ("ROUND('21.54', 1)", json!(21.5)),
+            ("ROUND(9007199254740993, 2)", json!(9_007_199_254_740_993_u64)),
+            ("ABS('-9007199254740993')", json!(9_007_199_254_740_993_u64)),
+            ("'1.5' * 2", json!(3)),
             ("FORMAT_TIME(t, '%Y-%m-%d %H:%M', 'America/New_York')", json!("2026-12-28 21:08")),
             ("'temp ' || AS_STRING(ROUND(n, 1))", json!("temp 21.5")),
             ("AS_STRING(list) || AS_STRING(list[1])", json!(r#"[1,{"a":2}]{"a":2}"#)),
@@ -255,6 +335,7 @@ mod tests {
         for (text, expected) in [
             ("TO_UTC(t, 'Europe/Bonn')", "the time zone is unknown"),
             ("FROM_UNIXTIME(t, 'days')", "the unit is unknown"),
+            ("TO_UTC(t, 'UTC', 'dmy')", "the date order is unknown"),
             ("FORMAT_TIME(t, '%Y-%')", "the format is invalid"),
             ("CASE WHEN a THEN 1", "expected WHEN, ELSE or END"),
             ("CASE a THEN 1 END", "expected WHEN"),

@@ -1,14 +1,16 @@
 //! Evaluates expressions and conditions for a row. The parser's limit on nesting bounds the recursion.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 
 use serde_json::Value;
 
-use crate::compare::{compares, is_in};
+use crate::compare::{compare_in_message, compares, is_among, is_in};
 use crate::conversions::Conversion;
 use crate::expr::{Case, Expr, Step};
 use crate::functions::{Function, text_bytes};
-use crate::number::calculate;
+use crate::number::{Operator, calculate, from_text};
+use crate::unconverted::{Failure, NO_NUMBER, NO_RESULT, Unconverted};
 use crate::{Comparison, Condition, JsonText, Operand, Path};
 
 /// A document that a query reads. An implementation needs to decode only the parts that are asked for.
@@ -31,24 +33,14 @@ pub trait Row {
         false
     }
 
-    /// Whether `sensor-1` is a name where the subtraction has no value.
-    fn has_hyphenated_names(&self) -> bool {
-        true
-    }
-
     /// Counts bytes that a function or a comparison is about to process. After `false`, that has no value.
     fn spend(&self, _bytes: usize) -> bool {
         true
     }
 
-    /// Notes that a select list or an aggregate has left out a value, because it couldn't be converted.
-    fn note_unconverted(&self) {}
-}
-
-/// Compares two values, if the row allows the work.
-fn compares_in(row: &dyn Row, left: Option<&Value>, comparison: Comparison, right: Option<&Value>) -> bool {
-    let bytes = text_bytes(left).min(text_bytes(right));
-    (bytes == 0 || row.spend(bytes)) && compares(left, comparison, right)
+    /// Notes that a select list, an aggregate or a grouping key has a value that couldn't be converted. The result that is being
+    /// made for this row is wrong, and must not be used.
+    fn note_unconverted(&self, _cause: Unconverted) {}
 }
 
 /// The member of an object with exactly this name, or else the first member whose name differs only in case.
@@ -66,57 +58,103 @@ impl Row for Value {
 }
 
 impl Expr {
-    /// Whether the value is the boolean `true`.
+    /// Whether the value for a twin is the boolean `true`.
     pub(crate) fn holds(&self, row: &dyn Row) -> bool {
-        matches!(self.value(row).as_deref(), Some(Value::Bool(true)))
+        Evaluation::of_twin(row).holds(self)
+    }
+
+    /// The value for a twin.
+    pub(crate) fn value<'a>(&'a self, row: &'a dyn Row) -> Option<Cow<'a, Value>> {
+        Evaluation::of_twin(row).value(self)
+    }
+}
+
+/// The evaluation of expressions for one row.
+pub(crate) struct Evaluation<'a> {
+    pub(crate) row: &'a dyn Row,
+    /// In a message, a number in a string counts as that number. Queries over twins convert no types, as in Azure IoT Hub.
+    is_message: bool,
+    /// The first failed conversion that nothing has handled. `??`, `COALESCE` and the tests of a type handle failures.
+    failure: Cell<Option<Failure<'a>>>,
+    /// Whether arithmetic has taken a string for a number.
+    has_read_string: Cell<bool>,
+}
+
+impl<'a> Evaluation<'a> {
+    fn of_twin(row: &'a dyn Row) -> Evaluation<'a> {
+        Evaluation { row, is_message: false, failure: Cell::new(None), has_read_string: Cell::new(false) }
+    }
+
+    pub(crate) fn of_message(row: &'a dyn Row) -> Evaluation<'a> {
+        Evaluation { is_message: true, ..Evaluation::of_twin(row) }
+    }
+
+    /// Records that the value of `argument` can't be converted, and returns no value.
+    pub(crate) fn fail<T>(&self, argument: &'a Expr, cause: &'static str) -> Option<T> {
+        self.failure.set(self.failure.get().or(Some(Failure { argument, cause })));
+        None
+    }
+
+    /// The first failed conversion since the last call.
+    pub(crate) fn take_unconverted(&self) -> Option<Unconverted> {
+        self.failure.take().map(Failure::describe)
+    }
+
+    /// Whether the value is the boolean `true`.
+    pub(crate) fn holds(&self, expr: &'a Expr) -> bool {
+        matches!(self.value(expr).as_deref(), Some(Value::Bool(true)))
     }
 
     /// The value as it was written, if the expression only passes on a value whose text the row has.
-    pub(crate) fn original<'a>(&self, row: &'a dyn Row) -> Option<&'a JsonText> {
-        match self {
-            Expr::Field(path) => row.original(path),
-            Expr::Element(path, steps) => follow_original(row.original(path)?, steps),
-            Expr::Case(case) => case.result(row)?.original(row),
-            Expr::WithHyphenatedNames(inner) if row.has_hyphenated_names() => inner.original(row),
-            Expr::Convert(Conversion::Coalesce, parts) => {
-                let with_value = |part: &Expr| match part.original(row) {
-                    Some(original) => (!original.is_null()).then_some(Some(original)),
-                    None => part.value(row).filter(|value| !value.is_null()).map(|_| None),
-                };
-                parts.iter().find_map(with_value).flatten()
-            }
-            Expr::Coalesce(parts) => {
-                let defined = |part: &Expr| match part.original(row) {
-                    Some(original) => Some(Some(original)),
-                    None => part.value(row).map(|_| None),
-                };
-                parts.iter().find_map(defined).flatten()
-            }
-            _ => None,
-        }
-    }
-
-    /// For an expression without a value: whether that is because a conversion has refused a value of the row.
-    pub(crate) fn has_unconverted(&self, row: &dyn Row) -> bool {
-        let argument = match self {
-            Expr::Convert(Conversion::Coalesce, _) => None,
-            Expr::Convert(_, arguments) | Expr::Call(Function::AsNumber, arguments) => arguments.first(),
-            _ => None,
+    pub(crate) fn original(&self, expr: &'a Expr) -> Option<&'a JsonText> {
+        let earlier = self.failure.get();
+        let first = |parts: &'a [Expr], skips_null: bool| {
+            let with_value = |part: &'a Expr| {
+                self.failure.set(earlier);
+                match self.original(part) {
+                    Some(original) => (!skips_null || !original.is_null()).then_some(Some(original)),
+                    None => self.value(part).filter(|value| !skips_null || !value.is_null()).map(|_| None),
+                }
+            };
+            parts.iter().find_map(with_value).flatten()
         };
-        argument.is_some_and(|argument| match argument.value(row) {
-            Some(value) => !value.is_null(),
-            None => argument.has_unconverted(row),
-        })
+        let original = match expr {
+            Expr::Field(path) => return self.row.original(path),
+            Expr::Element(path, steps) => return follow_original(self.row.original(path)?, steps),
+            Expr::WithHyphenatedNames(inner) => return self.original(inner),
+            Expr::Case(case) => self.branch(case).and_then(|result| self.original(result)),
+            Expr::Convert(Conversion::Coalesce, parts) => first(parts, true),
+            Expr::Coalesce(parts) => match parts.as_slice() {
+                [subtraction, Expr::WithHyphenatedNames(names)] => {
+                    let original = self.original(names);
+                    original
+                        .filter(|_| !matches!(self.subtract(subtraction), (Some(_), false)))
+                        .inspect(|_| self.failure.set(earlier))
+                }
+                _ => first(parts, false),
+            },
+            _ => return None,
+        };
+        if original.is_none() {
+            // The caller evaluates the expression next.
+            self.failure.set(earlier);
+        }
+        original
     }
 
     /// The content of a string, or the text of a number or boolean. A number of the row keeps its spelling.
-    pub(crate) fn text<'a>(&'a self, row: &'a dyn Row) -> Option<Cow<'a, str>> {
-        match self.value(row)? {
+    pub(crate) fn text(&self, expr: &'a Expr) -> Option<Cow<'a, str>> {
+        self.text_of(expr, self.value(expr)?)
+    }
+
+    /// Like [`Evaluation::text`], given the value of the expression.
+    pub(crate) fn text_of(&self, expr: &'a Expr, value: Cow<'a, Value>) -> Option<Cow<'a, str>> {
+        match value {
             Cow::Borrowed(Value::String(text)) => Some(Cow::Borrowed(text.as_str())),
             Cow::Owned(Value::String(text)) => Some(Cow::Owned(text)),
             value if value.is_number() || value.is_boolean() => {
-                let is_path = matches!(self, Expr::Field(_) | Expr::Element(..));
-                let original = if is_path { self.original(row) } else { None };
+                let is_path = matches!(expr, Expr::Field(_) | Expr::Element(..));
+                let original = if is_path { self.original(expr) } else { None };
                 Some(
                     original
                         .map_or_else(|| Cow::Owned(value.to_string()), |text| Cow::Borrowed(text.as_str())),
@@ -126,8 +164,9 @@ impl Expr {
         }
     }
 
-    pub(crate) fn value<'a>(&'a self, row: &'a dyn Row) -> Option<Cow<'a, Value>> {
-        let is_true = match self {
+    pub(crate) fn value(&self, expr: &'a Expr) -> Option<Cow<'a, Value>> {
+        let row = self.row;
+        let is_true = match expr {
             Expr::Constant(literal) => return literal.0.as_ref().map(Cow::Borrowed),
             Expr::Field(path) => return row.field(path),
             Expr::Element(path, steps) => {
@@ -137,51 +176,144 @@ impl Expr {
                     Cow::Owned(value) => follow(&value, steps, ignores_case).cloned().map(Cow::Owned),
                 };
             }
-            Expr::Arithmetic(first, rest) => {
-                return rest.iter().try_fold(first.value(row)?, |left, (operator, right)| {
-                    calculate(&left, *operator, right.value(row)?.as_ref()).map(Cow::Owned)
-                });
+            Expr::Arithmetic(first, rest) => return self.arithmetic(expr, first, rest),
+            Expr::Call(function, arguments) => return self.call(expr, *function, arguments).map(Cow::Owned),
+            Expr::Coalesce(parts) => {
+                return match parts.as_slice() {
+                    [subtraction, Expr::WithHyphenatedNames(names)] => {
+                        self.either_reading(subtraction, names)
+                    }
+                    _ => self.first(parts, |_| true),
+                };
             }
-            Expr::Call(function, arguments) => {
-                let arguments: Vec<_> = arguments.iter().map(|argument| argument.value(row)).collect();
-                if !row.spend(function.work(&arguments)) {
-                    return None;
-                }
-                return function.call(&arguments).map(Cow::Owned);
-            }
-            Expr::Coalesce(parts) => return parts.iter().find_map(|part| part.value(row)),
-            Expr::WithHyphenatedNames(inner) => {
-                return row.has_hyphenated_names().then_some(inner)?.value(row);
-            }
-            Expr::Convert(conversion, arguments) => return conversion.call(arguments, row),
-            Expr::Case(case) => return case.result(row)?.value(row),
-            Expr::Or(any) => any.iter().any(|part| part.holds(row)),
-            Expr::And(all) => all.iter().all(|part| part.holds(row)),
-            Expr::Not(inner) => !inner.holds(row),
+            Expr::WithHyphenatedNames(inner) => return self.value(inner),
+            Expr::Convert(conversion, arguments) => return conversion.call(arguments, self),
+            Expr::Case(case) => return self.value(self.branch(case)?),
+            Expr::Or(any) => any.iter().any(|part| self.holds(part)),
+            Expr::And(all) => all.iter().all(|part| self.holds(part)),
+            Expr::Not(inner) => !self.holds(inner),
             Expr::Compare(left, comparison, right) => {
-                compares_in(row, left.value(row).as_deref(), *comparison, right.value(row).as_deref())
+                self.compares(self.value(left).as_deref(), *comparison, self.value(right).as_deref())
             }
-            Expr::In { operand, list, negated } => is_in(operand.value(row).as_deref(), list, *negated),
+            Expr::In { operand, list, negated } if self.is_message => {
+                let listed = list.iter().filter_map(|literal| literal.0.as_ref());
+                self.value(operand).is_some_and(|value| is_among(&value, listed) != *negated)
+            }
+            Expr::In { operand, list, negated } => is_in(self.value(operand).as_deref(), list, *negated),
         };
         Some(Cow::Owned(Value::Bool(is_true)))
     }
-}
 
-impl Case {
-    /// The result of the first branch whose test passes.
-    fn result(&self, row: &dyn Row) -> Option<&Expr> {
-        let subject = self.subject.as_ref().map(|subject| subject.value(row));
-        let passes = |test: &Expr| match &subject {
-            Some(subject) => {
-                compares_in(row, subject.as_deref(), Comparison::Equal, test.value(row).as_deref())
-            }
-            None => test.holds(row),
+    /// The first value that `accepts` takes. It stands in for the earlier parts, also for those that have failed.
+    pub(crate) fn first(&self, parts: &'a [Expr], accepts: fn(&Value) -> bool) -> Option<Cow<'a, Value>> {
+        let (earlier, mut skipped) = (self.failure.take(), None);
+        let value = parts.iter().find_map(|part| {
+            skipped = skipped.or(self.failure.take());
+            self.value(part).filter(|value| accepts(value))
+        });
+        self.failure.set(earlier.or(skipped.filter(|_| value.is_none())).or(self.failure.get()));
+        value
+    }
+
+    /// The value of a sum with `sensor-1`. The subtraction of numbers comes first, then the name, and then the subtraction
+    /// from a string.
+    fn either_reading(&self, subtraction: &'a Expr, names: &'a Expr) -> Option<Cow<'a, Value>> {
+        let earlier = self.failure.get();
+        let (difference, has_read_string) = self.subtract(subtraction);
+        if difference.is_some() && !has_read_string {
+            return difference;
+        }
+        let of_subtraction = self.failure.replace(earlier);
+        self.value(names).or_else(|| {
+            self.failure.set(if difference.is_some() {
+                of_subtraction
+            } else {
+                self.failure.get().or(of_subtraction)
+            });
+            difference
+        })
+    }
+
+    /// The value, and whether a string was taken for a number.
+    fn subtract(&self, subtraction: &'a Expr) -> (Option<Cow<'a, Value>>, bool) {
+        let outside = self.has_read_string.take();
+        let difference = self.value(subtraction);
+        (difference, self.has_read_string.replace(outside))
+    }
+
+    /// The value of `expr` as a number. Null is no number, but no failure either.
+    pub(crate) fn number(&self, expr: &'a Expr, value: Cow<'a, Value>) -> Option<Cow<'a, Value>> {
+        if value.is_number() {
+            return Some(value);
+        }
+        if value.is_null() {
+            return None;
+        }
+        self.has_read_string.set(true);
+        let text = value.as_str().filter(|text| self.is_message && self.row.spend(text.len()));
+        text.and_then(from_text).map(Cow::Owned).or_else(|| self.fail(expr, NO_NUMBER))
+    }
+
+    fn arithmetic(
+        &self,
+        whole: &'a Expr,
+        first: &'a Expr,
+        rest: &'a [(Operator, Expr)],
+    ) -> Option<Cow<'a, Value>> {
+        let operand = |expr: &'a Expr| self.number(expr, self.value(expr)?);
+        rest.iter().try_fold(operand(first)?, |left, (operator, right)| {
+            calculate(&left, *operator, &*operand(right)?)
+                .map(Cow::Owned)
+                .or_else(|| self.fail(whole, NO_RESULT))
+        })
+    }
+
+    fn call(&self, whole: &'a Expr, function: Function, arguments: &'a [Expr]) -> Option<Value> {
+        let earlier = self.failure.get();
+        let value = |(at, argument): (usize, &'a Expr)| {
+            let value = self.value(argument)?;
+            if function.takes_number(at) { self.number(argument, value) } else { Some(value) }
         };
-        self.branches
-            .iter()
-            .find(|(test, _)| passes(test))
-            .map(|(_, result)| result)
-            .or(self.otherwise.as_ref())
+        let values: Vec<_> = arguments.iter().enumerate().map(value).collect();
+        if !self.row.spend(function.work(&values)) {
+            return None;
+        }
+        if function.tests_type() {
+            self.failure.set(earlier);
+        }
+        if self.is_message
+            && function == Function::ArrayContains
+            && let [Some(array), Some(wanted)] = values.as_slice()
+        {
+            return Some(is_among(wanted, array.as_array().into_iter().flatten()).into());
+        }
+        function.call(&values).or_else(|| {
+            let (at, cause) = function.refusal(&values)?;
+            self.fail(at.and_then(|at| arguments.get(at)).unwrap_or(whole), cause)
+        })
+    }
+
+    /// Compares two values, if the row allows the work.
+    fn compares(&self, left: Option<&Value>, comparison: Comparison, right: Option<&Value>) -> bool {
+        let bytes = text_bytes(left).min(text_bytes(right));
+        (bytes == 0 || self.row.spend(bytes))
+            && match left.zip(right).filter(|_| self.is_message) {
+                Some((left, right)) => compare_in_message(left, comparison, right) == Some(true),
+                None => compares(left, comparison, right),
+            }
+    }
+
+    /// The result of the first branch whose test passes.
+    fn branch(&self, case: &'a Case) -> Option<&'a Expr> {
+        let subject = case.subject.as_ref().map(|subject| self.value(subject));
+        let passes = |test: &'a Expr| match &subject {
+            Some(subject) => {
+                self.compares(subject.as_deref(), Comparison::Equal, self.value(test).as_deref())
+            }
+            None => self.holds(test),
+        };
+        let branch = case.branches.iter().find_map(|(test, result)| passes(test).then_some(result));
+        branch.or(case.otherwise.as_ref())
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) enum Expr {
     Call(Function, Vec<Expr>),
     /// The first value that is defined.
     Coalesce(Vec<Expr>),
-    /// The reading of a sum in which `sensor-1` is a name. It is undefined unless the row has such names.
+    /// The reading of a sum in which `sensor-1` is a name. It is the second part of a `Coalesce`.
     WithHyphenatedNames(Box<Expr>),
     Convert(Conversion, Vec<Expr>),
     Case(Box<Case>),
@@ -65,6 +65,27 @@ pub(crate) enum Aggregate {
 impl Expr {
     pub(crate) fn constant(value: Value) -> Expr {
         Expr::Constant(Literal(Some(value)))
+    }
+
+    /// Its operands and arguments. Their order is part of the stored IDs of an alarm rule's clauses.
+    pub(crate) fn parts(&self) -> Vec<&Expr> {
+        match self {
+            Expr::Constant(_) | Expr::Field(_) | Expr::Element(..) => Vec::new(),
+            Expr::Or(parts)
+            | Expr::And(parts)
+            | Expr::Coalesce(parts)
+            | Expr::Call(_, parts)
+            | Expr::Convert(_, parts) => parts.iter().collect(),
+            Expr::Not(inner) | Expr::WithHyphenatedNames(inner) | Expr::In { operand: inner, .. } => {
+                vec![inner]
+            }
+            Expr::Compare(left, _, right) => vec![left, right],
+            Expr::Arithmetic(first, rest) => rest.iter().map(|(_, part)| part).chain([&**first]).collect(),
+            Expr::Case(case) => {
+                let branches = case.branches.iter().flat_map(|(test, result)| [test, result]);
+                branches.chain(&case.subject).chain(&case.otherwise).collect()
+            }
+        }
     }
 
     /// Converts to the public tree of the basic subset. Returns `None` for an expression outside that subset.

@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use crate::Comparison;
 use crate::compare::compares;
-use crate::number::{as_number, from_float};
+use crate::number::{as_number, from_float, from_integer, integer};
+use crate::unconverted::{NO_NUMBER, NO_RESULT, NO_STRING, TOO_LONG};
 
 /// A longer result of `CONCAT` is undefined.
 const CONCAT_BYTES_MAX: usize = 64 << 10;
@@ -70,6 +71,37 @@ impl Function {
         matches!(self, Function::IsDefined | Function::IsNull | Function::StartsWith)
     }
 
+    /// Whether the argument at this position must be a number.
+    pub(crate) fn takes_number(self, at: usize) -> bool {
+        use Function::*;
+        matches!(self, Abs | Ceiling | Exp | Floor | Power | Sign | Sqrt | Square)
+            || (self == Substring && at > 0)
+    }
+
+    /// Whether it tells the type of its argument, or whether the argument has a value.
+    pub(crate) fn tests_type(self) -> bool {
+        use Function::*;
+        matches!(self, IsArray | IsBool | IsDefined | IsNull | IsNumber | IsObject | IsPrimitive | IsString)
+    }
+
+    /// For a call without a value: the position of the argument that is at fault, if a single argument is, and the cause.
+    /// Returns `None` if an argument is missing or null.
+    pub(crate) fn refusal(
+        self,
+        arguments: &[Option<Cow<'_, Value>>],
+    ) -> Option<(Option<usize>, &'static str)> {
+        let values = arguments.iter().map(|argument| argument.as_deref().filter(|value| !value.is_null()));
+        let values: Vec<&Value> = values.collect::<Option<_>>()?;
+        let is_no_string = |at: &usize| !self.takes_number(*at) && !values[*at].is_string();
+        Some(match (self, (0..values.len()).find(is_no_string)) {
+            (Function::AsNumber, _) => (Some(0), NO_NUMBER),
+            (Function::ArrayLength, _) => (Some(0), "it is not an array"),
+            (_, Some(at)) => (Some(at), NO_STRING),
+            (Function::Concat, None) => (None, TOO_LONG),
+            (_, None) => (None, NO_RESULT),
+        })
+    }
+
     /// The bytes that a call processes.
     pub(crate) fn work(self, arguments: &[Option<Cow<'_, Value>>]) -> usize {
         use Function::*;
@@ -92,6 +124,8 @@ impl Function {
         let value = |index: usize| arguments.get(index)?.as_deref();
         let text = |index| value(index)?.as_str();
         let number = |index| value(index)?.as_f64();
+        // A float would round an integer of more than 53 bits.
+        let whole = || integer(value(0)?.as_number()?);
         let is = |test: fn(&Value) -> bool| Some(value(0).is_some_and(test).into());
         let texts = |test: fn(&str, &str) -> bool| {
             Some(text(0).zip(text(1)).is_some_and(|(text, part)| test(text, part)).into())
@@ -114,6 +148,8 @@ impl Function {
             }
             Function::ArrayLength => Some(value(0)?.as_array()?.len().into()),
             Function::AsNumber => as_number(value(0)?),
+            Function::Abs if whole().is_some() => from_integer(whole()?.abs()),
+            Function::Ceiling | Function::Floor if whole().is_some() => from_integer(whole()?),
             Function::Abs => from_float(number(0)?.abs()),
             Function::Ceiling => from_float(number(0)?.ceil()),
             Function::Exp => from_float(number(0)?.exp()),

@@ -11,7 +11,7 @@
 //! | find out which indexes can answer a condition | [`Requirement`] |
 //! | test documents other than twins, such as MQTT clients | [`parse_condition`], which accepts a basic subset |
 //!
-//! The semantics of a condition:
+//! The semantics of a condition over twins (`message` lists the differences for messages):
 //! 1. Only a boolean that is true passes; null, undefined, numbers, strings and objects are false. So every
 //!    test is true or false, and `NOT` turns it around: `NOT tags.a = 1` is true where there is no
 //!    `tags.a`.
@@ -67,9 +67,11 @@ mod requirement;
 mod statement;
 #[cfg(test)]
 mod tests;
+mod unconverted;
 
 pub use aggregate::{GROUP_BYTES_MAX, GROUPS_MAX, GroupError, Groups, Totals};
 pub use ast::{Comparison, Condition, Literal, Operand, Path};
+pub use conversions::parse_time_zone;
 pub use each::{EachItem, ItemKey};
 pub use error::{InvalidQuery, QueryError};
 pub use eval::{Row, member_ignoring_case};
@@ -79,10 +81,10 @@ pub use json_text::JsonText;
 pub use lexer::quote;
 pub use logic::{Clause, Logic};
 pub use message::{Expression, GroupingKey, Paths, Projection, TemplatePart, TextTemplate};
-pub use number::parse_float;
 pub use parser::parse_condition;
 pub use requirement::Requirement;
 pub use statement::Statement;
+pub use unconverted::Unconverted;
 
 /// Characters of a foreign text that a message shows.
 const SHOWN_CHARS_MAX: usize = 64;

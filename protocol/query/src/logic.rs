@@ -6,8 +6,9 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
-use crate::compare::{compares, is_in};
+use crate::compare::compare_in_message;
 use crate::conversions::Conversion;
+use crate::eval::Evaluation;
 use crate::expr::{Expr, Step};
 use crate::functions::Function;
 use crate::number::as_number;
@@ -155,30 +156,31 @@ impl Clause {
         self.has_default
     }
 
-    /// The result for a row. It is unknown if a value is missing or null, or can't be compared. A number in a string is
-    /// compared with a number by its value.
+    /// The result for a row. It is unknown if a value is missing or null, or can't be compared. Values compare as in
+    /// routes.
     pub fn test(&self, row: &dyn Row) -> Option<bool> {
+        let evaluation = Evaluation::of_message(row);
         let is_true = match &self.expr {
             Expr::Compare(operand, ..) | Expr::In { operand, .. } if is_past_end(operand, row) => false,
             Expr::Compare(left, comparison, right) => {
-                let (one, other) = (left.value(row)?, right.value(row)?);
+                let (one, other) = (evaluation.value(left)?, evaluation.value(right)?);
                 let is_equality = matches!(comparison, Comparison::Equal | Comparison::NotEqual);
                 let rules_out = |side: &Expr, value| matches!(side, Expr::Constant(it) if differs(it, value));
                 let is_other_kind = is_equality && (rules_out(left, &other) || rules_out(right, &one));
-                test_values(&one, *comparison, &other).or(is_other_kind.then_some(false))?
+                compare_in_message(&one, *comparison, &other).or(is_other_kind.then_some(false))?
             }
             Expr::In { operand, list, negated } => {
-                let value = operand.value(row)?;
+                let value = evaluation.value(operand)?;
                 let equals = |item: &Literal| {
-                    test_values(&value, Comparison::Equal, item.0.as_ref()?)
+                    compare_in_message(&value, Comparison::Equal, item.0.as_ref()?)
                         .or(differs(item, &value).then_some(false))
                 };
                 match list.iter().filter_map(equals).max() {
                     Some(is_listed) => is_listed != *negated,
-                    None => is_in(Some(&value), list, *negated).then_some(true)?,
+                    None => negated.then_some(true)?,
                 }
             }
-            other => other.value(row)?.as_bool()?,
+            other => evaluation.value(other)?.as_bool()?,
         };
         Some(is_true != self.is_negated)
     }
@@ -202,32 +204,13 @@ impl Clause {
             Expr::Coalesce(parts) => !parts.iter().any(|part| matches!(part, Expr::WithHyphenatedNames(_))),
             other => matches!(other, Expr::Convert(Conversion::Coalesce, _)),
         };
-        let parts: Vec<&Expr> = match expr {
-            Expr::Constant(_) => return,
-            Expr::Field(path) | Expr::Element(path, _) => {
-                if !self.paths.contains(path) {
-                    self.paths.push(path.clone());
-                }
-                return;
-            }
-            Expr::Call(function, parts) => {
-                self.tests_presence |= *function == Function::IsDefined;
-                parts.iter().collect()
-            }
-            Expr::Or(parts) | Expr::And(parts) | Expr::Coalesce(parts) | Expr::Convert(_, parts) => {
-                parts.iter().collect()
-            }
-            Expr::Not(inner) | Expr::WithHyphenatedNames(inner) | Expr::In { operand: inner, .. } => {
-                vec![inner]
-            }
-            Expr::Compare(left, _, right) => vec![left, right],
-            Expr::Arithmetic(first, rest) => rest.iter().map(|(_, part)| part).chain([&**first]).collect(),
-            Expr::Case(case) => {
-                let branches = case.branches.iter().flat_map(|(test, result)| [test, result]);
-                branches.chain(&case.subject).chain(&case.otherwise).collect()
-            }
-        };
-        parts.into_iter().for_each(|part| self.inspect(part));
+        self.tests_presence |= matches!(expr, Expr::Call(Function::IsDefined, _));
+        if let Expr::Field(path) | Expr::Element(path, _) = expr
+            && !self.paths.contains(path)
+        {
+            self.paths.push(path.clone());
+        }
+        expr.parts().into_iter().for_each(|part| self.inspect(part));
     }
 }
 
@@ -244,19 +227,6 @@ fn differs(constant: &Literal, value: &Value) -> bool {
         Some(Value::Null) => true,
         Some(Value::String(_)) => value.is_boolean() || value.is_number(),
         _ => false,
-    }
-}
-
-/// `None` if the values can't be compared.
-fn test_values(one: &Value, comparison: Comparison, other: &Value) -> Option<bool> {
-    match (one, other) {
-        (Value::Number(_), Value::String(_)) | (Value::String(_), Value::Number(_)) => {
-            Some(compares(Some(&as_number(one)?), comparison, Some(&as_number(other)?)))
-        }
-        (Value::Number(_), Value::Number(_))
-        | (Value::String(_), Value::String(_))
-        | (Value::Bool(_), Value::Bool(_)) => Some(compares(Some(one), comparison, Some(other))),
-        _ => compares(Some(one), comparison, Some(other)).then_some(true),
     }
 }
 
@@ -286,6 +256,15 @@ mod tests {
             ("t = null", json!(1), Some(false)),
             ("t != null", json!(null), Some(false)),
             ("t != 'ok'", json!(null), Some(true)),
+            ("t != 'ok'", json!(17), Some(true)),
+            ("t != 'ok'", json!(false), Some(true)),
+            ("t != 'ok'", json!({ "code": 17 }), Some(true)),
+            ("t != 0", json!("fault"), Some(true)),
+            ("t != 0", json!("0.0"), Some(false)),
+            ("t != true", json!(1), Some(true)),
+            ("u != 'ok'", json!(17), None),
+            ("t * 2 > 80", json!("95"), Some(true)),
+            ("t NIN ['ok']", json!([17]), Some(true)),
             ("t IN [1, 2]", json!("2"), Some(true)),
             ("t IN [1, 2]", json!(3), Some(false)),
             ("t IN [1, 2]", json!(null), None),

@@ -7,20 +7,22 @@
 //! - A name after a dot can begin with a digit.
 //! - A name can stand in braces, as Azure IoT Hub writes system properties: `{$contentType}`.
 //! - `a || b` joins strings, and binds less tightly than `+`. `a ?? b` is `b` if `a` is undefined, and binds less tightly than `OR`.
+//! - A number in a string counts as that number in arithmetic, and in a comparison with a number. `!=` is true between two types.
 //! - There are conversions (`conversions`) and `CASE`. The expression of `each` can have wildcards (`each`).
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
 
-use jiff::tz::TimeZone;
+use fleetline_values::time::{InvalidTime, TimeReader};
 use serde_json::Value;
 
 use crate::each::{self, EachItem, ItemKey, Level, Wildcard};
+use crate::eval::Evaluation;
 use crate::expr::Expr;
 use crate::parser::{Dialect, Item, Parser};
 use crate::statement::{Column, columns, last_name};
-use crate::{InvalidQuery, JsonText, Logic, Path, QueryError, Row, Totals, conversions, cost};
+use crate::{InvalidQuery, JsonText, Logic, Path, QueryError, Row, Totals, Unconverted, conversions, cost};
 
 /// The length of an expression, a select list or a template in bytes.
 const BYTES_MAX: usize = 8 << 10;
@@ -149,27 +151,55 @@ impl Expression {
 
     /// The value for a row, or `None` if it is undefined.
     pub fn value<'a>(&'a self, row: &'a dyn Row) -> Option<Cow<'a, Value>> {
-        self.expr.value(row)
+        Evaluation::of_message(row).value(&self.expr)
+    }
+
+    /// Checks that the value doesn't depend on a failed conversion. Call this before a value is delivered.
+    ///
+    /// # Errors
+    /// The first conversion that has failed.
+    pub fn check(&self, row: &dyn Row) -> Result<(), Unconverted> {
+        let evaluation = Evaluation::of_message(row);
+        if !matches!(self.expr, Expr::Field(_) | Expr::Element(..)) {
+            evaluation.value(&self.expr);
+        }
+        evaluation.take_unconverted().map_or(Ok(()), Err)
     }
 
     /// The value as it was written, if the expression only passes on a value of [`Row::original`].
-    pub fn original<'a>(&self, row: &'a dyn Row) -> Option<&'a JsonText> {
-        self.expr.original(row)
+    pub fn original<'a>(&'a self, row: &'a dyn Row) -> Option<&'a JsonText> {
+        Evaluation::of_message(row).original(&self.expr)
     }
 
     /// Whether the value is `true`.
     pub fn holds(&self, row: &dyn Row) -> bool {
-        self.expr.holds(row)
+        Evaluation::of_message(row).holds(&self.expr)
     }
 
     /// The content of a string, or the text of a number or a boolean.
     pub fn plain_text<'a>(&'a self, row: &'a dyn Row) -> Option<Cow<'a, str>> {
-        self.expr.text(row)
+        Evaluation::of_message(row).text(&self.expr)
     }
 
-    /// The value as a time in milliseconds since 1970, converted as by `TO_UNIXTIME`.
+    /// The value as a time in milliseconds since 1970, converted as by `TO_UNIXTIME`. It is `None` if the value is missing or null.
+    ///
+    /// # Errors
+    /// The value isn't a time from 1970 on.
+    pub fn time(&self, row: &dyn Row) -> Result<Option<u64>, Unconverted> {
+        let evaluation = Evaluation::of_message(row);
+        let time_ms = evaluation.value(&self.expr).filter(|value| !value.is_null()).and_then(|value| {
+            let text = evaluation.text_of(&self.expr, value).ok_or(InvalidTime::Unknown);
+            match text.and_then(|text| conversions::read_time(&text, &TimeReader::default(), &evaluation)) {
+                Ok(time) => time.unix_ms().or_else(|| evaluation.fail(&self.expr, "the time is before 1970")),
+                Err(error) => evaluation.fail(&self.expr, error.reason()),
+            }
+        });
+        evaluation.take_unconverted().map_or(Ok(time_ms), Err)
+    }
+
+    /// Like [`Expression::time`], without the cause.
     pub fn time_ms(&self, row: &dyn Row) -> Option<u64> {
-        conversions::time(&self.expr.text(row)?, &TimeZone::UTC)?.as_millisecond().try_into().ok()
+        self.time(row).ok()?
     }
 
     /// The condition as clauses.
@@ -183,6 +213,8 @@ impl Expression {
 pub struct Projection {
     /// The names are JSON strings with their quotes.
     columns: Vec<Column>,
+    /// The byte offset of each column in the text.
+    starts: Vec<usize>,
     paths: Paths,
 }
 
@@ -212,11 +244,12 @@ impl Projection {
             };
             item.alias = Some(name.strip_prefix('$').unwrap_or(name).to_owned());
         }
+        let starts = items.iter().map(|item| item.at).collect();
         let mut columns = columns(text, items)?;
         for column in &mut columns {
             column.name = Value::from(column.name.as_str()).to_string();
         }
-        Ok(Projection { columns, paths })
+        Ok(Projection { columns, starts, paths })
     }
 
     /// The names of the selected values.
@@ -227,6 +260,26 @@ impl Projection {
     /// The paths that the list reads.
     pub fn paths(&self) -> &Paths {
         &self.paths
+    }
+
+    /// `key` with the entries outside aggregates that read a path which `is_label` accepts. `None` if that has no values.
+    pub fn extend_key(
+        &self,
+        key: Option<GroupingKey>,
+        is_label: impl Fn(&Path) -> bool,
+    ) -> Option<GroupingKey> {
+        let empty = || GroupingKey {
+            values: Vec::new(),
+            paths: Paths { text: String::new(), found: Vec::new(), alternatives: Vec::new() },
+        };
+        let mut key = key.unwrap_or_else(empty);
+        for (_, at) in self.paths.found.iter().filter(|(path, _)| is_label(path)) {
+            let column = &self.columns[self.starts.partition_point(|start| start <= at).saturating_sub(1)];
+            if column.aggregate.is_none() && !key.values.contains(&column.expr) {
+                key.values.push(column.expr.clone());
+            }
+        }
+        (!key.values.is_empty()).then_some(key)
     }
 
     /// Whether an entry is an aggregate.
@@ -245,7 +298,8 @@ impl Projection {
     }
 
     /// The selected values as a JSON object, in the order of the list and without undefined values. Returns `None` if the
-    /// object has more than `bytes_max` bytes. A value of [`Row::original`] is copied as it was written.
+    /// object has more than `bytes_max` bytes. A value of [`Row::original`] is copied as it was written. A failed
+    /// conversion is [noted](Row::note_unconverted).
     pub fn project(&self, row: &dyn Row, bytes_max: usize) -> Option<String> {
         self.project_with(row, None, bytes_max)
     }
@@ -258,6 +312,7 @@ impl Projection {
     fn project_with(&self, row: &dyn Row, totals: Option<&Totals>, bytes_max: usize) -> Option<String> {
         let mut object = String::from("{");
         let mut place = 0;
+        let evaluation = Evaluation::of_message(row);
         for column in &self.columns {
             let separator = if object.len() > 1 { "," } else { "" };
             if let Some(aggregate) = column.aggregate {
@@ -265,12 +320,13 @@ impl Projection {
                     write!(object, "{separator}{}:{value}", column.name).ok()?;
                 }
                 place += 1;
-            } else if let Some(original) = column.expr.original(row) {
+            } else if let Some(original) = evaluation.original(&column.expr) {
                 object.extend([separator, column.name.as_str(), ":", original.as_str()]);
-            } else if let Some(value) = column.expr.value(row) {
+            } else if let Some(value) = evaluation.value(&column.expr) {
                 write!(object, "{separator}{}:{value}", column.name).ok()?;
-            } else if column.expr.has_unconverted(row) {
-                row.note_unconverted();
+            }
+            if let Some(cause) = evaluation.take_unconverted() {
+                row.note_unconverted(cause.named(&column.name));
             }
             if object.len() >= bytes_max {
                 return None;
@@ -308,10 +364,14 @@ impl GroupingKey {
     /// A missing value counts as null. A number counts with its spelling, because parsing would round a long ID.
     pub fn of(&self, row: &dyn Row, bytes_max: usize) -> Option<String> {
         let mut key = String::new();
+        let evaluation = Evaluation::of_message(row);
         for value in &self.values {
-            match value.original(row).filter(|original| !original.is_string()) {
+            match evaluation.original(value).filter(|original| !original.is_string()) {
                 Some(original) => write!(key, "{},", original.as_str()).ok()?,
-                None => write!(key, "{},", value.value(row).unwrap_or_default()).ok()?,
+                None => write!(key, "{},", evaluation.value(value).unwrap_or_default()).ok()?,
+            }
+            if let Some(cause) = evaluation.take_unconverted() {
+                row.note_unconverted(cause);
             }
             if key.len() > bytes_max {
                 row.spend(key.len());
@@ -414,6 +474,34 @@ mod tests {
             ["s-1 > 5", "2*s-1 = 18", "ABS(s-1) = 9 AND n-1 = 2", "s-1-top = 6", "NOT IS_DEFINED(s-9)"];
         assert_hold(&row, &names);
         assert_hold(&row, &["s-01 = 1", "(s-2.v + 1) = 5", "s-3[0] = 5 AND n-1 = 2"]);
+    }
+
+    #[test]
+    fn a_hyphenated_name_precedes_the_subtraction_from_a_string() {
+        assert_hold(&json!({ "s": "3", "s-1": 20, "n": "3" }), &["s-1 = 20", "n-1 = 2"]);
+    }
+
+    #[test]
+    fn a_number_in_a_string_compares_by_its_value_and_other_types_are_unequal() {
+        let row = json!({ "t": "95", "n": 17, "s": "ok", "list": ["1"], "none": null });
+        assert_hold(
+            &row,
+            &["t > 80", "100 > t", "t = 95.0", "t IN [95]", "ARRAY_CONTAINS(list, 1)", "t > '100'"],
+        );
+        assert_hold(
+            &row,
+            &["n != 'ok'", "s != 0", "n != true", "list != 'ok'", "list NIN ['ok']", "none != 1"],
+        );
+        assert_hold(
+            &row,
+            &["NOT t != 95", "NOT s > 0", "NOT s <= 0", "NOT missing != 'ok'", "NOT missing NIN [1]"],
+        );
+        for condition in
+            ["tags.t > 80", "tags.n != 'ok'", "tags.t * 2 = 190", "ABS(tags.t) = 95", "tags.t IN [95]"]
+        {
+            let query = crate::Statement::parse(&format!("SELECT * FROM devices WHERE {condition}")).unwrap();
+            assert!(!query.matches(&json!({ "tags": row })), "{condition}");
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use fleetline_values::Decimal;
 use serde_json::{Number, Value};
 
 /// Every whole floating-point number below this magnitude converts to `i64` exactly.
@@ -20,15 +21,16 @@ pub(crate) fn integer(number: &Number) -> Option<i128> {
     number.as_i64().map(i128::from).or(number.as_u64().map(i128::from))
 }
 
-/// The finite number in a text such as `21.5`. Expressions, aggregates and the columns of files all read texts this way.
-pub fn parse_float(text: &str) -> Option<f64> {
-    text.trim().parse().ok().filter(|number: &f64| number.is_finite())
-}
-
 /// A number, or the number in a string.
 pub(crate) fn as_number(value: &Value) -> Option<Value> {
     let Value::String(text) = value else { return value.is_number().then(|| value.clone()) };
-    text.trim().parse::<i64>().map(Value::from).ok().or_else(|| from_float(parse_float(text)?))
+    from_text(text)
+}
+
+/// A whole number of 64 bits is exact. Any other number becomes the nearest float.
+pub(crate) fn from_text(text: &str) -> Option<Value> {
+    let number = Decimal::parse(text)?;
+    number.to_integer().map_or_else(|| from_float(number.to_float()?), from_integer)
 }
 
 /// Integers compare exactly. Beside a fraction, both numbers are rounded to 53 bits, which every integer of a twin fits.

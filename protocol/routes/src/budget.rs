@@ -7,7 +7,7 @@
 //! Invariants:
 //! 1. The small budgets of all runtime threads add up to a quarter of the whole budget, however many threads there are.
 //! 2. A message that waits for its turn holds no parsed form, and no worker of the runtime.
-//! 3. The limit of work is the same on every node. A route with lenient data rules lifts it.
+//! 3. The limit of work is the same on every node.
 //!
 //! Not here: the limits of decoded texts (`decode`) and of outputs (`rule`, `rules`), which outlive the work.
 
@@ -182,13 +182,6 @@ impl Budget {
             None => self.exceeded.set(Some(Exceeded::Work)),
         }
         self.exceeded.get().is_none()
-    }
-
-    /// Allows any amount of work. A small budget keeps its limit, so that long work still waits for its turn.
-    pub(crate) fn lift_work_limit(&self) {
-        if !self.is_small {
-            self.free_work.set(usize::MAX);
-        }
     }
 
     /// Whether the result of this run will be dropped.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::Output;
-use crate::setting::{DataRules, Source};
+use crate::setting::Source;
 
 /// Event Grid's names of system properties. The other properties keep the names that routes use.
 const GRID_NAMES: [(&str, &str); 10] = [
@@ -46,11 +46,6 @@ enum Body<'a> {
 
 /// The `data` of the Event Grid event for a message.
 pub fn message_data(output: &Output) -> impl Serialize {
-    message_data_by(output, DataRules::Strict)
-}
-
-/// Like [`message_data`]. With lenient rules, a body in Base64 isn't marked.
-pub fn message_data_by(output: &Output, data_rules: DataRules) -> impl Serialize {
     let renamed = |(name, value): (&'static str, String)| {
         (GRID_NAMES.iter().find(|(known, _)| *known == name).map_or(name, |(_, grid_name)| *grid_name), value)
     };
@@ -59,6 +54,6 @@ pub fn message_data_by(output: &Output, data_rules: DataRules) -> impl Serialize
         system_properties.insert("iothub-message-source", "Telemetry".to_owned());
     }
     let body = output.json_body().map_or_else(|| Body::Base64(STANDARD.encode(output.body())), Body::Json);
-    let body_encoding = (matches!(body, Body::Base64(_)) && data_rules.is_strict()).then_some("base64");
+    let body_encoding = matches!(body, Body::Base64(_)).then_some("base64");
     MessageData { body, body_encoding, properties: output.text_properties(), system_properties }
 }

@@ -16,8 +16,7 @@
 //! 1. The outputs depend only on the rules, the record and the [`Inputs`], so a repeated read gives the same outputs.
 //! 2. A message that matches a route without a window always has an output. If the output can't be made, it has a [`defect`](Output::defect).
 //! 3. A body is parsed only if an expression reads it, or a route with `decode` matches. The routes of an endpoint share the result.
-//! 4. A selected value of the body keeps its text. If the body can't be read, the output has a defect (P43). Neither holds
-//!    for an endpoint with lenient [`DataRules`](setting::DataRules).
+//! 4. A selected value of the body keeps its text. If the body can't be read, or a value can't be converted, the output has a defect (P43).
 //! 5. Whatever takes a body apart runs within a budget of memory and work (`budget`).
 //!
 //! Not here: I/O, and the declaration and validation of the setting, which are in `protocol/settings`.
@@ -36,6 +35,7 @@ pub mod readings;
 mod row;
 mod rule;
 mod rules;
+mod series;
 mod sparkplug;
 pub mod stamps;
 mod stored;
@@ -47,13 +47,14 @@ mod window;
 
 pub use budget::Threads;
 pub use decode::BYTES_MAX as DECODED_BYTES_MAX;
-pub use fleetline_query::{JsonText, parse_float};
+pub use fleetline_query::{JsonText, parse_time_zone};
 pub use fleetline_settings::definitions::routing as setting;
 pub use message::{Message, Origin};
 pub use output::{Output, Scope};
 pub use position::Position;
+pub use rule::groups::Window;
 pub use rules::{Counts, FALLBACK_ROUTE, Inputs, InvalidRule, RouteCount, Rules, twin_paths};
 pub use sparkplug::Birth;
 pub use template::Template;
 pub use template::webhook::{RenderedRequest, RequestTemplate};
-pub use window::{Aggregation, Window, WindowCounts, WindowResult};
+pub use window::{Aggregation, LOOKBACK_WINDOWS_MAX, Neighbor, WindowCounts, WindowResult};

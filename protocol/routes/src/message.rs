@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_batch::RecordView;
-use fleetline_iothub::bag::SystemProperty;
+use fleetline_batch::limits::PROPERTY_BYTES_MAX;
 use fleetline_iothub::bag::internal::MQTT_OPTIONS;
+use fleetline_iothub::bag::{KafkaParts, SystemProperty};
 use fleetline_topics::message::{self as mqtt, property};
 use fleetline_types::utc::format_time;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
@@ -140,9 +141,31 @@ impl Message {
 
     /// The first application property with this name in any case.
     pub fn property(&self, name: &str) -> Option<Cow<'_, str>> {
-        let found =
-            self.record.property_slices().find(|(known, _)| known.eq_ignore_ascii_case(name.as_bytes()));
-        found.map(|(_, value)| String::from_utf8_lossy(value))
+        let mut properties = self.record.property_slices().enumerate();
+        let (index, (_, value)) =
+            properties.find(|(_, (known, _))| known.eq_ignore_ascii_case(name.as_bytes()))?;
+        Some(header_text(self.header(index, value)))
+    }
+
+    /// The parts of a Kafka record that the key, the body and the properties can't express.
+    pub fn kafka_parts(&self) -> KafkaParts<'_> {
+        KafkaParts::new(self.record.system_slices())
+    }
+
+    /// The application properties with their whole values.
+    pub(crate) fn headers(&self) -> impl Iterator<Item = (&[u8], Option<Cow<'_, [u8]>>)> {
+        self.record
+            .property_slices()
+            .enumerate()
+            .map(|(index, (name, value))| (name, self.header(index, value)))
+    }
+
+    fn header<'v>(&self, index: usize, stored: &'v [u8]) -> Option<Cow<'v, [u8]>> {
+        if stored.is_empty() || stored.len() == PROPERTY_BYTES_MAX {
+            self.kafka_parts().header(index, stored)
+        } else {
+            Some(Cow::Borrowed(stored))
+        }
     }
 
     /// The source of the routes that read the message. Function outputs, file notifications and the copies of MQTT topics
@@ -196,10 +219,10 @@ impl Message {
             SystemField::ContentType => text(self.content_type()?).into(),
             SystemField::EnqueuedTime => format_time(self.enqueued.0).into(),
             SystemField::PartitionKey => {
-                if self.is_mqtt() || self.key().is_empty() || self.device().is_some() {
+                if self.is_mqtt() || self.device().is_some() {
                     return None;
                 }
-                text(self.key()).into()
+                text(&self.kafka_parts().key(self.key()).filter(|key| !key.is_empty())?).into()
             }
             SystemField::Topic => self.topic()?.into(),
             SystemField::Qos => self.mqtt_options()?.0.into(),
@@ -247,6 +270,14 @@ impl Message {
 
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// The value of a header as text. Null is an empty text.
+pub(crate) fn header_text(value: Option<Cow<'_, [u8]>>) -> Cow<'_, str> {
+    match value.unwrap_or_default() {
+        Cow::Borrowed(bytes) => String::from_utf8_lossy(bytes),
+        Cow::Owned(bytes) => Cow::Owned(text(&bytes)),
+    }
 }
 
 /// A string without its quotes, or the JSON of any other value.

@@ -14,6 +14,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::budget::{FLATTENED, VALUE, within};
+use crate::message::header_text;
 use crate::setting::Decode;
 use crate::stored::StoredOutput;
 use crate::{Message, Origin, body};
@@ -55,6 +56,8 @@ pub struct Output {
     pub needs_body: bool,
     /// Added application properties. They replace the message's properties of the same name.
     pub enrichments: Vec<(String, String)>,
+    /// The tags that keep its point apart from other points, if its endpoint is InfluxDB with `timeField`.
+    pub tags: Vec<(String, String)>,
     /// Whether `selected` or `enrichments` can have values of the sender's twin.
     pub has_twin_values: bool,
     /// Why the output can't be delivered. It must then become a dead letter.
@@ -91,6 +94,7 @@ impl Output {
             parse_bytes_max: usize::MAX,
             needs_body: true,
             enrichments: Vec::new(),
+            tags: Vec::new(),
             has_twin_values: false,
             defect: None,
         }
@@ -173,22 +177,32 @@ impl Output {
         found.map(|(_, value)| value.as_str())
     }
 
-    /// The application properties, followed by the enrichments.
+    /// The application properties as they are stored, followed by the enrichments. A long Kafka header has only its first part.
     pub fn properties(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let added = self.enrichments.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         let own = self.message.record.property_slices();
         own.filter(|(name, _)| !self.is_enrichment(name)).chain(added)
     }
 
-    fn is_enrichment(&self, name: &[u8]) -> bool {
+    /// Like [`Output::properties`], with whole Kafka headers. `None` is a header whose value is null.
+    pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<Cow<'_, [u8]>>)> {
+        let added = self
+            .enrichments
+            .iter()
+            .map(|(name, value)| (name.as_bytes(), Some(Cow::Borrowed(value.as_bytes()))));
+        self.message.headers().filter(|(name, _)| !self.is_enrichment(name)).chain(added)
+    }
+
+    /// Whether an enrichment replaces the property with this name.
+    pub fn is_enrichment(&self, name: &[u8]) -> bool {
         self.enrichments.iter().any(|(key, _)| key.as_bytes().eq_ignore_ascii_case(name))
     }
 
     /// The application properties and enrichments as text. Of two properties with the same name, the first counts.
     pub fn text_properties(&self) -> BTreeMap<Cow<'_, str>, Cow<'_, str>> {
         let mut properties = BTreeMap::new();
-        for (name, value) in self.properties() {
-            properties.entry(String::from_utf8_lossy(name)).or_insert_with(|| String::from_utf8_lossy(value));
+        for (name, value) in self.headers() {
+            properties.entry(String::from_utf8_lossy(name)).or_insert_with(|| header_text(value));
         }
         properties
     }
@@ -217,7 +231,8 @@ impl Output {
 
     /// The bytes of its key, body and application properties.
     pub fn size(&self) -> usize {
-        let properties: usize = self.properties().map(|(name, value)| name.len() + value.len()).sum();
+        let properties: usize =
+            self.headers().map(|(name, value)| name.len() + value.map_or(0, |value| value.len())).sum();
         self.message.key().len() + self.body().len() + properties
     }
 

@@ -12,9 +12,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::model::json_text;
-use fleetline_query::{Expression, JsonText, Path, Row, parse_float};
+use fleetline_query::{Expression, JsonText, Path, Row};
+pub use fleetline_settings::definitions::readings::MappingOptions;
 use fleetline_settings::definitions::readings::ParsedMapping;
-pub use fleetline_settings::definitions::readings::{DEVICE_TIME, MappingOptions};
+pub use fleetline_settings::definitions::routing::DEVICE_TIME;
+use fleetline_values::parse_float;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -22,7 +24,7 @@ use crate::budget::within;
 use crate::message::text;
 use crate::row::MessageRow;
 use crate::rule::{OUTPUTS_MAX, for_items};
-use crate::setting::{DataRules, Decode, InvalidField};
+use crate::setting::{Decode, InvalidField};
 use crate::{Inputs, Message, body};
 
 /// A longer key is cut.
@@ -96,7 +98,7 @@ impl Mapping {
     ) -> T {
         within(inputs.parse_bytes_max, |budget| {
             let message = MessageRow::with(message, inputs, budget);
-            message.begin_route(self.decode, DataRules::Strict);
+            message.begin_route(self.decode);
             work(&Readings { mapping: self, message, body: OnceCell::new(), is_cut: Cell::new(false) })
         })
     }
@@ -202,7 +204,7 @@ impl Reading<'_> {
     }
 
     /// The JSON text of a field. A value of the body keeps its text, such as `1.10`.
-    pub fn field(&self, field: &Field) -> Option<Cow<'_, str>> {
+    pub fn field<'f>(&'f self, field: &'f Field) -> Option<Cow<'f, str>> {
         let found = match field.path.as_str() {
             "$body" => self.all.body(),
             path => match path.strip_prefix("$body.") {

@@ -4,13 +4,13 @@ use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
 
 use bytes::Bytes;
-use fleetline_query::{EachItem, ItemKey, JsonText, Path, Row, member_ignoring_case};
+use fleetline_query::{EachItem, ItemKey, JsonText, Path, Row, Unconverted, member_ignoring_case};
 use serde_json::Value;
 
 use crate::body::{BodyError, Decoded};
 use crate::budget::Budget;
 use crate::message::SystemField;
-use crate::setting::{DataRules, Decode};
+use crate::setting::Decode;
 use crate::{Birth, Inputs, Message, Output, body};
 
 /// The results of the decoders, in the order of the variants of [`Decode`].
@@ -26,8 +26,6 @@ pub(crate) struct MessageRow<'a> {
     birth: Option<&'a Birth>,
     /// The decoder of the current route.
     decode: Cell<Option<Decode>>,
-    /// The data rules of the current route.
-    data_rules: Cell<DataRules>,
     decoded: OnceCell<Box<DecodedBodies>>,
     /// What that decoder has made when the routes were evaluated.
     known_text: Option<&'a Bytes>,
@@ -35,6 +33,8 @@ pub(crate) struct MessageRow<'a> {
     has_decoded: Cell<bool>,
     has_error: Cell<bool>,
     has_unconverted: Cell<bool>,
+    /// The first failed conversion that hasn't been taken.
+    unconverted: Cell<Option<Unconverted>>,
     has_read_twin: Cell<bool>,
     pub(crate) budget: &'a Budget,
 }
@@ -54,12 +54,12 @@ impl<'a> MessageRow<'a> {
             wrapped: OnceCell::new(),
             birth: inputs.birth,
             decode: Cell::new(None),
-            data_rules: Cell::default(),
             decoded: OnceCell::new(),
             known_text: None,
             has_decoded: Cell::new(false),
             has_error: Cell::new(false),
             has_unconverted: Cell::new(false),
+            unconverted: Cell::new(None),
             has_read_twin: Cell::new(false),
         }
     }
@@ -73,18 +73,11 @@ impl<'a> MessageRow<'a> {
         }
     }
 
-    /// From now on, `$body` is what this decoder makes, and it is read by these rules.
-    pub(crate) fn begin_route(&self, decode: Option<Decode>, data_rules: DataRules) {
+    /// From now on, `$body` is what this decoder makes.
+    pub(crate) fn begin_route(&self, decode: Option<Decode>) {
         self.decode.set(decode);
-        self.data_rules.set(data_rules);
         self.has_decoded.set(false);
-        if !data_rules.is_strict() {
-            self.budget.lift_work_limit();
-        }
-    }
-
-    fn is_strict(&self) -> bool {
-        self.data_rules.get().is_strict()
+        self.unconverted.set(None);
     }
 
     /// Why the decoder has failed, if the current route has read the body.
@@ -134,6 +127,11 @@ impl<'a> MessageRow<'a> {
         self.has_unconverted.take() | self.take_error()
     }
 
+    /// The first failed conversion since the last call.
+    pub(crate) fn take_unconverted(&self) -> Option<Unconverted> {
+        self.unconverted.take()
+    }
+
     /// The parsed body, or why it has no fields.
     pub(crate) fn body(&self) -> Result<&Value, &BodyError> {
         match self.decoded() {
@@ -160,15 +158,8 @@ impl<'a> MessageRow<'a> {
     }
 
     fn twin_field(&self, names: &[String]) -> Option<&'a Value> {
-        // With lenient rules, only the names of the twin's parts ignore case: `tags`, or `properties` and the next name.
-        let part_names = if names.first()?.eq_ignore_ascii_case("properties") { 2 } else { 1 };
-        names.iter().enumerate().try_fold(self.twin()?, |value, (at, name)| {
-            if at < part_names || self.is_strict() {
-                member_ignoring_case(value, name)
-            } else {
-                value.get(name)
-            }
-        })
+        names.first()?;
+        names.iter().try_fold(self.twin()?, |value, name| member_ignoring_case(value, name))
     }
 
     fn property(&self, name: &str) -> Option<Value> {
@@ -210,21 +201,15 @@ impl Row for MessageRow<'_> {
     }
 
     fn ignores_case(&self, path: &Path) -> bool {
-        self.is_strict() && path.0.first().is_some_and(|root| root.eq_ignore_ascii_case("$twin"))
+        path.0.first().is_some_and(|root| root.eq_ignore_ascii_case("$twin"))
     }
 
-    fn has_hyphenated_names(&self) -> bool {
-        self.is_strict()
-    }
-
-    fn note_unconverted(&self) {
+    fn note_unconverted(&self, cause: Unconverted) {
         self.has_unconverted.set(true);
+        self.unconverted.set(self.unconverted.take().or(Some(cause)));
     }
 
     fn original(&self, path: &Path) -> Option<&JsonText> {
-        if !self.is_strict() {
-            return None;
-        }
         let (_, names) = path.0.split_first().filter(|(root, _)| root.eq_ignore_ascii_case("$body"))?;
         if let Some(decoded) = self.decoded() {
             return decoded.ok()?.original(self.budget)?.find(names);
@@ -315,12 +300,8 @@ impl Row for ItemRow<'_> {
         self.message.ignores_case(path)
     }
 
-    fn has_hyphenated_names(&self) -> bool {
-        self.message.has_hyphenated_names()
-    }
-
-    fn note_unconverted(&self) {
-        self.message.note_unconverted();
+    fn note_unconverted(&self, cause: Unconverted) {
+        self.message.note_unconverted(cause);
     }
 
     fn original(&self, path: &Path) -> Option<&JsonText> {

@@ -1,18 +1,19 @@
 //! One parsed route: whether it reads a message, whether the message matches, and what the route selects.
 
-use std::collections::BTreeMap;
+pub(crate) mod groups;
+
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fleetline_query::{Expression, Projection, Row, Totals};
+use fleetline_query::{Expression, Projection, Row};
 use fleetline_topics::matching;
 use fleetline_types::partition_of_key;
 
 use crate::body::BodyError;
 use crate::budget::Budget;
 use crate::row::{ItemRow, MessageRow};
-use crate::setting::{DataRules, Decode, InvalidField, ParsedRoute, Route, Routing, Source};
+use crate::setting::{Decode, InvalidField, ParsedRoute, Route, Source};
 use crate::{Message, Origin};
 
 /// The most outputs that a route makes from one message.
@@ -21,8 +22,6 @@ pub(crate) const OUTPUTS_MAX: usize = 25_000;
 const OBJECT_BYTES_MAX: usize = 1 << 20;
 /// The most bytes that a route selects from one message.
 const SELECTED_BYTES_MAX: usize = 8 << 20;
-/// The most bytes of the values of `groupBy`.
-const KEY_BYTES_MAX: usize = 1024;
 /// A condition has few names for its length, so this many properties add one unit of work for each of its bytes.
 const PROPERTIES_PER_BYTE: usize = 8;
 
@@ -32,13 +31,13 @@ pub(crate) struct Rule {
     /// A hash of the name, `each` and `groupBy`, for [`Output::fingerprint`](crate::Output::fingerprint).
     pub(crate) identity: u32,
     pub(crate) source: Source,
-    filter: String,
+    pub(crate) filter: String,
     /// In lower case.
     stream: Arc<str>,
     pub(crate) decode: Option<Decode>,
-    /// Those of the endpoint for which the route is evaluated.
-    data_rules: DataRules,
-    parsed: ParsedRoute,
+    /// The option `allowNonJson` of the endpoint for which the route is evaluated.
+    pub(crate) allows_non_json: bool,
+    pub(crate) parsed: ParsedRoute,
     /// The names in `select`.
     pub(crate) declared: Arc<[String]>,
     pub(crate) reads_twin: bool,
@@ -46,28 +45,25 @@ pub(crate) struct Rule {
     pub(crate) selects_twin: bool,
     /// Whether the condition is evaluated for each element instead of once.
     filters_items: bool,
+    window_ms: Option<u64>,
     /// With a window: a text that is equal for the versions of the route whose aggregates can be added up.
     pub(crate) series: Option<Arc<str>>,
 }
+
+/// The dead letter of an item keeps the whole body, for a resend. If these copies exceed this size, the message becomes a single
+/// dead letter.
+const COPIED_BYTES_MAX: usize = 4 << 20;
 
 /// The result of applying a route to a message.
 pub(crate) enum Outcome {
     NoMatch,
     /// The message matches a route without `select`.
     Unchanged,
-    /// One JSON object for each output, with the number of its item in `each`. The list is not empty.
-    Selected(Vec<(Option<u32>, Bytes)>),
+    /// One JSON object for each output, with the number of its item in `each`. The list is not empty. An output with a
+    /// value that can't be converted has the reason instead, and doesn't affect the other outputs.
+    Selected(Vec<(Option<u32>, Result<Bytes, String>)>),
     /// The message matches, but its body can't be read, or its outputs exceed a limit.
     Defect(String),
-}
-
-/// What one message adds to one group of a window.
-pub(crate) struct Share {
-    /// The values of `groupBy`. It is empty without that field.
-    pub(crate) key: String,
-    /// The number of the group's first item in `each`.
-    pub(crate) item: Option<u32>,
-    pub(crate) totals: Totals,
 }
 
 /// A hash that is the same in every release, and is never 0.
@@ -82,18 +78,8 @@ pub(crate) fn twin_paths_of(route: &ParsedRoute) -> Vec<Vec<String>> {
     all.flat_map(|paths| paths.below("$twin")).collect()
 }
 
-/// The data rules of a route's endpoints, each once. A message matches the route if it matches by any of them.
-pub(crate) fn data_rules_of(routing: &Routing, route: &Route) -> &'static [DataRules] {
-    let has = |rules| route.endpoint_names.iter().any(|name| routing.data_rules(name) == rules);
-    match (has(DataRules::Strict), has(DataRules::Lenient)) {
-        (_, false) => &[DataRules::Strict],
-        (false, true) => &[DataRules::Lenient],
-        (true, true) => &[DataRules::Strict, DataRules::Lenient],
-    }
-}
-
 impl Rule {
-    pub(crate) fn new(route: &Route, data_rules: DataRules) -> Result<Rule, InvalidField> {
+    pub(crate) fn new(route: &Route) -> Result<Rule, InvalidField> {
         let parsed = ParsedRoute::new(route)?;
         let selected =
             [parsed.each.as_ref().map(Expression::paths), parsed.select.as_ref().map(Projection::paths)];
@@ -104,7 +90,7 @@ impl Rule {
         let item_roots: &[&str] = if has_wildcards { &["$item", "$key", "$parent"] } else { &["$item"] };
         let reads_item = |found: &Expression| item_roots.iter().any(|root| found.paths().has_root(root));
         let filters_items = parsed.condition.as_ref().is_some_and(reads_item);
-        let Route { name, each, group_by, select, decode, .. } = route;
+        let Route { name, each, group_by, select, decode, time, .. } = route;
         let identity = if group_by.is_empty() {
             format!("{name}\0{each}")
         } else {
@@ -117,13 +103,16 @@ impl Rule {
             filter: route.filter.clone(),
             stream: route.stream.to_ascii_lowercase().into(),
             decode: route.decode,
-            data_rules,
+            allows_non_json: false,
             declared: parsed.select.iter().flat_map(Projection::names).collect(),
             parsed,
             reads_twin,
             selects_twin,
             filters_items,
-            series: route.window_ms().map(|_| format!("{identity}\0{decode:?}\0{select}").into()),
+            window_ms: route.window_ms(),
+            series: route
+                .window_ms()
+                .map(|length_ms| format!("{identity}\0{decode:?}\0{select}\0{time}\0{length_ms}").into()),
         })
     }
 
@@ -151,7 +140,7 @@ impl Rule {
 
     /// Makes this the current route of the row.
     pub(crate) fn begin(&self, row: &MessageRow<'_>) {
-        row.begin_route(self.decode, self.data_rules);
+        row.begin_route(self.decode);
     }
 
     /// Whether the route makes any output from a message that it reads.
@@ -176,99 +165,8 @@ impl Rule {
         Outcome::Defect(format!("the route {} decodes the body, but {error}", self.name))
     }
 
-    /// Whether a sender can have several groups in a window.
-    pub(crate) fn has_grouping_key(&self) -> bool {
-        self.parsed.group_by.is_some()
-    }
-
-    /// What a message that the route reads adds to its window, in the order of the items. A body that can't be read has no values.
-    pub(crate) fn shares(&self, message: &MessageRow<'_>) -> Vec<Share> {
-        self.begin(message);
-        let mut shares: Vec<Share> = Vec::new();
-        let Some(select) = self.select().filter(|_| self.filters_items || self.holds(message)) else {
-            return shares;
-        };
-        let key_of = |row: &dyn Row| {
-            let key =
-                self.parsed.group_by.as_ref().map_or(Some(String::new()), |key| key.of(row, KEY_BYTES_MAX));
-            if key.is_none() {
-                message.set_error();
-            }
-            key
-        };
-        let Some(each) = &self.parsed.each else {
-            shares.extend(key_of(message).map(|key| Share {
-                key,
-                item: None,
-                totals: select.totals(message),
-            }));
-            return shares;
-        };
-        let mut places: BTreeMap<String, usize> = BTreeMap::new();
-        let is_found = self.for_matching_items(each, message, |item, row| {
-            let Some(key) = key_of(row) else { return ControlFlow::Continue(()) };
-            let totals = select.totals(row);
-            if let Some(place) = places.get(&key) {
-                select.merge(&mut shares[*place].totals, totals);
-            } else if shares.len() < OUTPUTS_MAX
-                && message.budget.take(2 * key.len() + totals.bytes()).is_ok()
-            {
-                places.insert(key.clone(), shares.len());
-                shares.push(Share { key, item: Some(item), totals });
-            } else {
-                message.set_error();
-            }
-            ControlFlow::Continue(())
-        });
-        if !is_found {
-            message.set_error();
-        }
-        shares
-    }
-
     pub(crate) fn select(&self) -> Option<&Projection> {
         self.parsed.select.as_ref()
-    }
-
-    /// The objects for the groups that begin in a message. Each group has its first item and its totals, in the order of the
-    /// items. `row` is `message` with the names of the window.
-    pub(crate) fn select_totals<'t>(
-        &self,
-        message: &MessageRow<'_>,
-        row: &dyn Row,
-        groups: impl Iterator<Item = (Option<u32>, &'t Totals)>,
-    ) -> Outcome {
-        self.begin(message);
-        let (mut groups, mut objects, mut room) = (groups.peekable(), Vec::new(), SELECTED_BYTES_MAX);
-        let mut is_too_large = false;
-        let mut visit = |item: Option<u32>, row: &dyn Row| {
-            let Some((_, totals)) = groups.next_if(|(first, _)| *first == item) else {
-                return ControlFlow::Continue(());
-            };
-            let bytes_max = room.min(OBJECT_BYTES_MAX);
-            let Some(object) = self.select().and_then(|select| select.project_totals(row, totals, bytes_max))
-            else {
-                is_too_large = true;
-                return ControlFlow::Break(());
-            };
-            room -= object.len();
-            objects.push((item, Bytes::from(object)));
-            ControlFlow::Continue(())
-        };
-        match &self.parsed.each {
-            Some(each) => _ = for_items(each, row, message.budget, |item, row| visit(Some(item), row)),
-            None => _ = visit(None, row),
-        }
-        if is_too_large {
-            Outcome::Defect(self.too_large())
-        } else if groups.peek().is_some() || objects.is_empty() {
-            Outcome::Defect(format!(
-                "the route {} can't read the first message of its window again",
-                self.name
-            ))
-        } else {
-            Outcome::Selected(objects)
-        }
     }
 
     fn outcome(&self, row: &MessageRow<'_>) -> Outcome {
@@ -278,17 +176,18 @@ impl Rule {
         let Some(select) = &self.parsed.select else { return Outcome::Unchanged };
         let Some(each) = &self.parsed.each else {
             let selected = self.project(select, row, row, OBJECT_BYTES_MAX);
-            return selected.map_or_else(Outcome::Defect, |object| Outcome::Selected(vec![(None, object)]));
+            let single =
+                |object| Outcome::Selected(vec![(None, self.unconverted(row).map_or(Ok(object), Err))]);
+            return selected.map_or_else(Outcome::Defect, single);
         };
         if let Some(outcome) = self.select_items(select, each, row) {
             return outcome;
         }
         row.set_error();
         // A condition that reads the elements hasn't been evaluated, so the message may not be meant for this route.
-        if self.data_rules.is_strict()
-            && !self.filters_items
+        if !self.filters_items
             && each.paths().has_root("$body")
-            && let Err(error) = row.body()
+            && let Some(error) = self.refused_body(row)
         {
             return Outcome::Defect(self.unreadable(error));
         }
@@ -329,6 +228,7 @@ impl Rule {
         message: &MessageRow<'_>,
     ) -> Option<Outcome> {
         let (mut objects, mut defect, mut room) = (Vec::new(), None, SELECTED_BYTES_MAX);
+        let mut copied_bytes = 0;
         let is_found = self.for_matching_items(each, message, |item, row| {
             let selected = if objects.len() < OUTPUTS_MAX {
                 self.project(select, message, row, room.min(OBJECT_BYTES_MAX))
@@ -341,7 +241,15 @@ impl Rule {
             match selected {
                 Ok(object) => {
                     room -= object.len();
-                    objects.push((Some(item), object));
+                    let unconverted = self.unconverted(message);
+                    if unconverted.is_some() {
+                        copied_bytes += message.message.record.body.len();
+                        if copied_bytes > COPIED_BYTES_MAX {
+                            defect = unconverted;
+                            return ControlFlow::Break(());
+                        }
+                    }
+                    objects.push((Some(item), unconverted.map_or(Ok(object), Err)));
                     ControlFlow::Continue(())
                 }
                 Err(reason) => {
@@ -371,13 +279,15 @@ impl Rule {
         if had_error || has_error {
             message.set_error();
         }
-        if has_error
-            && self.data_rules.is_strict()
-            && let Err(error) = message.body()
-        {
+        if has_error && let Some(error) = self.refused_body(message) {
             return Err(self.unreadable(error));
         }
         object.map(Bytes::from).ok_or_else(|| self.too_large())
+    }
+
+    /// Why the values that were evaluated since the last call are wrong, if a conversion has failed.
+    pub(crate) fn unconverted(&self, message: &MessageRow<'_>) -> Option<String> {
+        Some(format!("the route {} {}", self.name, message.take_unconverted()?))
     }
 
     fn too_large(&self) -> String {
@@ -386,6 +296,14 @@ impl Rule {
              from this message",
             self.name
         )
+    }
+
+    /// Why the body has no fields, unless the endpoint allows that.
+    fn refused_body<'r>(&self, message: &'r MessageRow<'_>) -> Option<&'r BodyError> {
+        let is_non_json = |error: &BodyError| {
+            matches!(error, BodyError::ContentType | BodyError::Encoding | BodyError::Syntax(_))
+        };
+        message.body().err().filter(|error| !(self.allows_non_json && is_non_json(error)))
     }
 
     fn unreadable(&self, error: &BodyError) -> String {

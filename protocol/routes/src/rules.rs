@@ -12,10 +12,11 @@ use crate::budget::within;
 use crate::message::into_text;
 use crate::output::PAYLOAD;
 use crate::row::MessageRow;
-use crate::rule::{Outcome, Rule, data_rules_of, stable_hash, twin_paths_of};
+use crate::rule::{Outcome, Rule, stable_hash, twin_paths_of};
+use crate::series::Series;
 use crate::setting::{
-    BUILT_IN, BuiltIn, DataRules, Decode, EndpointKind, Enrichment, EnrichmentValue, ParsedRoute, Piece,
-    Route, Routing, Source, parse_template,
+    BUILT_IN, BuiltIn, Decode, EndpointKind, Enrichment, EnrichmentValue, ParsedRoute, Piece, Route, Routing,
+    Source, parse_template,
 };
 use crate::{Birth, Message, Origin, Output, Scope};
 
@@ -58,7 +59,7 @@ pub struct RouteCount {
     /// Messages that matched.
     pub matched: u64,
     /// Messages whose body wasn't JSON or couldn't be decoded although the route reads it, that had no array for `each`, or
-    /// of which `select` has left out a value that couldn't be converted.
+    /// that had a value which couldn't be converted.
     pub errors: u64,
 }
 
@@ -106,6 +107,7 @@ pub struct Rules {
     twin_paths: Vec<Vec<String>>,
     /// How often the templates of the endpoint read `$body` for one output.
     template_reads: usize,
+    series: Option<Series>,
     window_ms: Option<u64>,
 }
 
@@ -126,17 +128,12 @@ impl Rules {
         let enabled = routing.routes.iter().filter(|route| route.is_enabled);
         let (own, others): (Vec<&Route>, Vec<&Route>) =
             enabled.partition(|route| has_endpoint(&route.endpoint_names));
-        let data_rules = routing.data_rules(endpoint);
         let mut fallback: Option<Fallback> = None;
         if endpoint == BUILT_IN && routing.built_in == BuiltIn::Routed && routing.fallback_route.is_enabled {
             let condition = routing.fallback_route.condition.clone();
-            let rule =
-                parse(&Route { name: FALLBACK_ROUTE.to_owned(), condition, ..Route::default() }, data_rules)?;
+            let rule = parse(&Route { name: FALLBACK_ROUTE.to_owned(), condition, ..Route::default() })?;
             let others = others.into_iter().filter(|route| route.source == Source::DeviceMessages);
-            let others = others.flat_map(|route| {
-                data_rules_of(routing, route).iter().map(move |rules| parse(route, *rules))
-            });
-            fallback = Some(Fallback { rule, others: others.collect::<Result<_, _>>()? });
+            fallback = Some(Fallback { rule, others: others.map(parse).collect::<Result<_, _>>()? });
         }
         let mut enrichments = Vec::new();
         let mut twin_paths = Vec::new();
@@ -149,11 +146,15 @@ impl Rules {
             enrichments.push((enrichment.clone(), value));
         }
         let enriches_from_twin = !twin_paths.is_empty();
-        let routes: Vec<Rule> =
-            own.into_iter().map(|route| parse(route, data_rules)).collect::<Result<_, _>>()?;
+        let definition = routing.endpoints.get(endpoint);
+        let mut routes: Vec<Rule> = own.into_iter().map(parse).collect::<Result<_, _>>()?;
+        for rule in &mut routes {
+            rule.allows_non_json = definition.is_some_and(|found| found.allow_non_json);
+        }
+        let series = definition.and_then(|found| Series::of(&found.kind, &routes));
         let of_fallback = fallback.iter().flat_map(|fallback| fallback.others.iter().chain([&fallback.rule]));
         twin_paths.extend(routes.iter().chain(of_fallback).flat_map(Rule::twin_paths));
-        let template_reads = routing.endpoints.get(endpoint).map_or(0, |found| body_reads(&found.kind));
+        let template_reads = definition.map_or(0, |found| body_reads(&found.kind));
         let (hub_name, window_ms) = (hub_name.to_owned(), routing.window_ms(endpoint));
         Ok(Rules {
             routes,
@@ -163,6 +164,7 @@ impl Rules {
             hub_name,
             twin_paths,
             template_reads,
+            series,
             window_ms,
         })
     }
@@ -192,6 +194,11 @@ impl Rules {
             sink.add(rule, outcome);
         }
         sink.finish();
+    }
+
+    /// Whether the windows of a route follow the device's time. Results then wait for the end of the next window.
+    pub fn has_device_time(&self) -> bool {
+        self.routes.iter().any(Rule::has_device_time)
     }
 
     /// The paths in twins that [`Rules::evaluate`] can read.
@@ -379,8 +386,8 @@ fn body_reads(kind: &EndpointKind) -> usize {
     }
 }
 
-fn parse(route: &Route, data_rules: DataRules) -> Result<Rule, InvalidRule> {
-    Rule::new(route, data_rules).map_err(|error| InvalidRule(format!("route {}: {error}", route.name)))
+fn parse(route: &Route) -> Result<Rule, InvalidRule> {
+    Rule::new(route).map_err(|error| InvalidRule(format!("route {}: {error}", route.name)))
 }
 
 /// Counts each route once for a message, even if the evaluation is repeated with a larger budget.
@@ -441,6 +448,14 @@ impl<'a> Sink<'a> {
     }
 
     fn add(&mut self, rule: &Rule, outcome: Outcome) {
+        let start = self.outputs.len();
+        self.add_outputs(rule, outcome);
+        if let (Some(series), Some(added)) = (&self.rules.series, self.outputs.get_mut(start..)) {
+            series.add_tags(rule, self.row, added);
+        }
+    }
+
+    fn add_outputs(&mut self, rule: &Rule, outcome: Outcome) {
         match outcome {
             Outcome::Unchanged if !self.has_unchanged => {
                 self.has_unchanged = true;
@@ -452,7 +467,9 @@ impl<'a> Sink<'a> {
             Outcome::Selected(objects) => {
                 for (item, object) in objects {
                     self.add_to_fingerprint(rule.identity, item.unwrap_or(0));
-                    self.push(rule, item.map_or(Scope::Route, Scope::Element), Some(object), None);
+                    let (selected, defect) =
+                        object.map_or_else(|reason| (None, Some(reason)), |object| (Some(object), None));
+                    self.push(rule, item.map_or(Scope::Route, Scope::Element), selected, defect);
                 }
             }
             Outcome::Defect(reason) => {
@@ -480,6 +497,9 @@ impl<'a> Sink<'a> {
         let outputs = &mut self.outputs[self.first..];
         let count = outputs.len() as u32;
         if count > 1 {
+            if let Some(series) = &self.rules.series {
+                series.number_items(outputs);
+            }
             for output in outputs {
                 output.fingerprint = self.fingerprint;
                 output.is_last = output.index + 1 == count;
@@ -514,6 +534,7 @@ impl<'a> Sink<'a> {
             parse_bytes_max: self.row.budget.bytes_max,
             needs_body: self.rules.template_reads > 0,
             enrichments: self.rules.enrich(self.row),
+            tags: Vec::new(),
             has_twin_values: rule.selects_twin || self.rules.enriches_from_twin,
             defect,
         };

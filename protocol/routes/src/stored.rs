@@ -35,6 +35,8 @@ pub(crate) struct StoredOutput {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     decode: Option<Decode>,
     enrichments: Vec<(String, String)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    tags: Vec<(String, String)>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_twin_values: bool,
     defect: Option<String>,
@@ -89,6 +91,7 @@ impl From<Output> for StoredOutput {
             declared,
             decode: output.decode,
             enrichments: output.enrichments,
+            tags: output.tags,
             has_twin_values: output.has_twin_values,
             defect: output.defect,
         }
@@ -136,6 +139,7 @@ impl TryFrom<StoredOutput> for Output {
             parse_bytes_max: usize::MAX,
             needs_body: true,
             enrichments: stored.enrichments,
+            tags: stored.tags,
             has_twin_values: stored.has_twin_values,
             defect: stored.defect,
         })

@@ -14,7 +14,7 @@ use crate::budget::{Budget, VALUE, within};
 use crate::message::into_text;
 use crate::output::PAYLOAD;
 use crate::row::MessageRow;
-use crate::setting::{DataRules, parse_template};
+use crate::setting::parse_template;
 use crate::{InvalidRule, Output};
 
 /// The longest result of a template that isn't a topic, in bytes.
@@ -27,7 +27,6 @@ const RENDERED_BYTES_MAX: usize = 4096;
 #[derive(Clone, Debug)]
 pub struct Template {
     text: TextTemplate,
-    data_rules: DataRules,
 }
 
 impl Template {
@@ -37,13 +36,7 @@ impl Template {
     /// For invalid syntax, with its position.
     pub fn parse(text: &str) -> Result<Template, InvalidRule> {
         let text = parse_template(text).map_err(|error| InvalidRule(error.to_string()))?;
-        Ok(Template { text, data_rules: DataRules::Strict })
-    }
-
-    /// The same template for an endpoint with these data rules.
-    #[must_use]
-    pub fn with_data_rules(self, data_rules: DataRules) -> Template {
-        Template { data_rules, ..self }
+        Ok(Template { text })
     }
 
     /// The text for an output. The caller must escape it for its destination.
@@ -85,7 +78,6 @@ impl Template {
     ) -> Result<String, String> {
         within(output.parse_bytes_max, |budget| {
             let row = OutputRow::new(output, budget);
-            row.message.begin_route(output.decode, self.data_rules);
             self.fill_row(&row, bytes_max, &check)
         })
     }
@@ -101,11 +93,12 @@ impl Template {
             match part {
                 TemplatePart::Text(text) => rendered.push_str(text),
                 TemplatePart::Value(expression) => {
-                    let value = text_of(expression, row);
+                    let (converted, value) = (check_conversions(expression, row), text_of(expression, row));
                     row.message.budget.check()?;
                     if let Some(error) = row.message.decode_error() {
                         return Err(unreadable(error));
                     }
+                    converted?;
                     let value = value
                         .ok_or_else(|| format!("{} is not a string, number or boolean", named(expression)))?;
                     check(expression, &value)?;
@@ -121,12 +114,16 @@ impl Template {
 }
 
 /// The text of a string, number or boolean.
-fn text_of<'a>(expression: &Expression, row: &'a dyn Row) -> Option<Cow<'a, str>> {
+fn text_of<'a>(expression: &'a Expression, row: &'a dyn Row) -> Option<Cow<'a, str>> {
     if let Some(original) = expression.original(row) {
         return original.unquoted();
     }
     let value = expression.value(row)?.into_owned();
     (value.is_string() || value.is_number() || value.is_boolean()).then(|| Cow::Owned(into_text(value)))
+}
+
+fn check_conversions(expression: &Expression, row: &dyn Row) -> Result<(), String> {
+    expression.check(row).map_err(|cause| format!("the template {cause}"))
 }
 
 fn unreadable(error: &BodyError) -> String {
@@ -195,10 +192,6 @@ impl Row for OutputRow<'_> {
 
     fn indexed_field(&self, path: &Path) -> Option<Cow<'_, Value>> {
         self.own_field(path).or_else(|| self.message.indexed_field(&*self.message_path(path)?))
-    }
-
-    fn has_hyphenated_names(&self) -> bool {
-        self.message.has_hyphenated_names()
     }
 
     fn original(&self, path: &Path) -> Option<&JsonText> {

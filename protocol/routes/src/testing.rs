@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use crate::budget::within;
 use crate::message::{SystemField, into_text};
 use crate::row::MessageRow;
-use crate::rule::{Rule, data_rules_of};
-use crate::setting::{BUILT_IN, BuiltIn, DataRules, InvalidField, Route, Routing, Source};
+use crate::rule::Rule;
+use crate::setting::{BUILT_IN, BuiltIn, InvalidField, Route, Routing, Source};
 use crate::{FALLBACK_ROUTE, Message, Origin};
 
 #[derive(Deserialize)]
@@ -57,9 +57,9 @@ pub fn test_all(routing: &Routing, request: &[u8], now: TimestampMs) -> Result<V
     let matched = within(usize::MAX, |budget| {
         let row = MessageRow::new(&message, request.twin.as_ref(), budget);
         let is_match = |route: &Route| {
-            let matches_by =
-                |rules: &DataRules| Rule::new(route, *rules).is_ok_and(|rule| matches(&rule, &row));
-            route.is_enabled && route.source == source && data_rules_of(routing, route).iter().any(matches_by)
+            route.is_enabled
+                && route.source == source
+                && Rule::new(route).is_ok_and(|rule| matches(&rule, &row))
         };
         let mut matched: Vec<&Route> = routing.routes.iter().filter(|route| is_match(route)).collect();
         if matched.is_empty() && is_match(&fallback) {
@@ -78,7 +78,7 @@ pub fn test_new(request: &[u8], now: TimestampMs) -> Result<Value, String> {
     let request = parse(request)?;
     let route = request.route.ok_or("the request has no route")?;
     let message = request.message.to_message(route.source, now)?;
-    match Rule::new(&route, DataRules::Strict) {
+    match Rule::new(&route) {
         Ok(rule) => {
             let is_match = within(usize::MAX, |budget| {
                 let is_match = matches(&rule, &MessageRow::new(&message, request.twin.as_ref(), budget));

@@ -3,7 +3,7 @@
 mod alarms;
 mod azure;
 mod decoders;
-mod lenient;
+mod endpoints;
 mod memory;
 mod values;
 mod windows;
@@ -352,19 +352,6 @@ fn payload_is_the_body_in_a_template_unless_select_declares_it() {
     };
     let found = ["", "$body.inner AS payload", "$body.missing AS payload"].map(render);
     assert_eq!(found, [Some("1.10/2".to_owned()), Some("3/4".to_owned()), None]);
-}
-
-#[test]
-fn a_selected_value_that_cannot_be_converted_counts_as_an_error() {
-    for (select, body, errors) in [
-        ("TO_UTC($body.t, '+01:00') AS t", r#"{"t":"01.07.2026"}"#, 1),
-        ("ROUND(AS_NUMBER($body)) AS n", "much", 1),
-        ("COALESCE(TO_UTC($body.t, '+01:00'), $enqueuedTime) AS t", r#"{"t":"01.07.2026"}"#, 0),
-        ("AS_NUMBER($body.n) AS n, AS_STRING($body.s) AS s", r#"{"n":null}"#, 0),
-    ] {
-        let (outputs, counts) = evaluate(&routes(json!([{ "select": select }])), &telemetry(body));
-        assert_eq!((&outputs[0].defect, counts[0].1), (&None, RouteCount { matched: 1, errors }), "{select}");
-    }
 }
 
 #[test]

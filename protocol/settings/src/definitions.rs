@@ -5,6 +5,7 @@ pub mod alarm_rules;
 pub mod app_sign_in;
 pub mod authorities;
 pub mod cloud_to_device;
+mod date_orders;
 pub mod event_hubs;
 pub mod fleet;
 pub mod group_expiry;

@@ -7,6 +7,7 @@
 //! only these fields are rewritten in a file.
 //!
 //! The access settings changed their meaning at a level that a serving hub can be below, so `conversion` converts them on each read.
+//! `endpoint_forms` does the same for routing endpoints.
 //!
 //! Invariants:
 //! 1. The migration can be repeated after a crash between any two writes.
@@ -19,21 +20,27 @@ mod connection_forms;
 mod conversion;
 #[cfg(test)]
 mod conversion_tests;
+mod endpoint_forms;
+#[cfg(test)]
+mod endpoint_tests;
 mod policies;
 mod policy_forms;
+mod subtractions;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
 use self::conversion::Conversion;
-pub use self::conversion::{Notice, converted_settings, current, notices, to_store, todays_form};
-use crate::Problem;
+pub use self::conversion::Notice;
 use crate::definitions::mqtt_bridges::MQTT_BRIDGES;
 use crate::definitions::policies::POLICIES;
+use crate::definitions::routing::ROUTING;
 use crate::problem::FileProblem;
+use crate::{LevelRequirement, Problem};
 
 /// The name of the stored setting that maps the path of each rewritten field to its former value. Users can't change it.
 pub const MIGRATED: &str = "migrated";
@@ -182,7 +189,7 @@ pub fn pending(level: u32, stored: &dyn Fn(&str) -> Vec<u8>) -> Vec<(String, Vec
 
 /// Whether [`read_section`] can change the section with this name.
 pub fn has_steps(section: &str) -> bool {
-    STEPS.iter().any(|step| step.section == section) || conversion::converted_setting(section).is_some()
+    STEPS.iter().any(|step| step.section == section) || converted_settings().contains(section)
 }
 
 /// Migrates a section of a hub file, before it is validated. Returns the edits that make the file say the same.
@@ -196,6 +203,46 @@ pub fn read_section(section: &str, value: &mut Value, stored: &dyn Fn(&str) -> V
             edits.extend(edit.map(|edit| FileProblem::new(section, name, edit)));
         }
     }
-    edits.extend(conversion::read_section(section, value, &stored(section)));
+    edits.extend(if section == ROUTING.name {
+        endpoint_forms::read_section(value, &stored(section))
+    } else {
+        conversion::read_section(section, value, &stored(section))
+    });
     edits
+}
+
+/// The names of the settings that are converted on each read.
+pub fn converted_settings() -> BTreeSet<&'static str> {
+    CONVERSIONS.iter().map(|conversion| conversion.setting).chain([ROUTING.name]).collect()
+}
+
+/// The stored bytes of the setting with this name, in today's form. Bytes that can't be parsed stay as they are.
+pub fn current<'a>(name: &str, stored: &'a [u8]) -> Cow<'a, [u8]> {
+    if name == ROUTING.name { endpoint_forms::current(stored) } else { conversion::current(name, stored) }
+}
+
+/// The bytes that [`current`] reads as exactly this value. Nodes of 0.5.0 can't read them, so a hub stores [`to_store`] instead.
+pub fn todays_form(name: &str, value: &Value) -> Vec<u8> {
+    if name == ROUTING.name {
+        endpoint_forms::todays_form(value)
+    } else {
+        conversion::todays_form(name, value)
+    }
+}
+
+/// The bytes with which a hub at `level` replaces the bytes `stored`. `value` comes from [`crate::Setting::to_stored`].
+///
+/// # Errors
+/// If nodes of 0.5.0 may still read the setting, and would give the value another meaning.
+pub fn to_store(name: &str, value: &Value, stored: &[u8], level: u32) -> Result<Vec<u8>, LevelRequirement> {
+    if name == ROUTING.name {
+        endpoint_forms::to_store(value, stored, level)
+    } else {
+        conversion::to_store(name, value, stored, level)
+    }
+}
+
+/// The notices about the stored bytes of the setting with this name.
+pub fn notices(name: &str, stored: &[u8]) -> Vec<Notice> {
+    if name == ROUTING.name { endpoint_forms::notices(stored) } else { conversion::notices(name, stored) }
 }

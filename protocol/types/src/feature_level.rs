@@ -110,6 +110,8 @@ pub enum Feature {
     WaitingWork,
 
     // Level 6
+    /// A route's windows can follow the device's time.
+    DeviceTimeWindows,
     /// `{$body.NAME}` in the binding expressions of functions.
     BodyExpressions,
     /// A disabled workflow keeps its checkpoints.
@@ -129,6 +131,10 @@ pub enum Feature {
     ExplicitAccess,
     /// Dead letters keep large messages and leave the room of other documents alone, and a resend records its progress.
     WholeDeadLetters,
+    /// `TO_UTC` can have a date order.
+    DateOrders,
+    /// Routing endpoints can have any value of the options that replace `dataRules` and `timeRules`, such as `timeZone`.
+    EndpointOptions,
 }
 
 impl Feature {
@@ -178,6 +184,7 @@ impl Feature {
             | Feature::RunRepairs
             | Feature::WaitingWork => 5,
             Feature::CommandWithdrawal
+            | Feature::DeviceTimeWindows
             | Feature::RetentionSetting
             | Feature::BodyExpressions
             | Feature::WorkflowPositions
@@ -185,6 +192,8 @@ impl Feature {
             | Feature::FunctionResults
             | Feature::StoredLosses
             | Feature::ExplicitAccess
+            | Feature::EndpointOptions
+            | Feature::DateOrders
             | Feature::WholeDeadLetters => 6,
         }
     }

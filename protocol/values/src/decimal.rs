@@ -1,47 +1,54 @@
-//! [`Decimal`], a number in a message. It is converted digit by digit, because a float would round it.
+//! [`Decimal`], the parser of numbers in messages. It converts digit by digit, because a float would round them.
 
-/// A decimal number such as `-12`, `1.0` or `1.5e3`.
+/// The finite number in a text such as `21.5`.
+pub fn parse_float(text: &str) -> Option<f64> {
+    Decimal::parse(text)?.to_float()
+}
+
+/// The whole number of 64 bits in a text such as `12`, `1.0` or `1e3`.
+pub fn parse_integer(text: &str) -> Option<i64> {
+    Decimal::parse(text)?.to_integer()?.try_into().ok()
+}
+
+/// A decimal number such as `-12`, `+1.0`, `.5` or `1.5e3`. A comma can have two meanings, so it is never accepted.
 #[derive(Clone, Copy, Debug)]
 pub struct Decimal<'a> {
-    is_negative: bool,
+    text: &'a str,
     whole: &'a str,
     fraction: &'a str,
     exponent: i32,
 }
 
 impl<'a> Decimal<'a> {
-    /// Returns `None` if the text isn't a number.
+    /// Returns `None` if the text isn't a number. White space around the number is ignored.
     pub fn parse(text: &'a str) -> Option<Decimal<'a>> {
-        let unsigned = text.strip_prefix('-').unwrap_or(text);
+        let text = text.trim();
+        let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
         let (digits, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
         let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-        if whole.is_empty() || !whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
+        let is_empty = whole.is_empty() && fraction.is_empty();
+        if is_empty || !whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
             return None;
         }
-        Some(Decimal {
-            is_negative: text.starts_with('-'),
-            whole,
-            fraction,
-            exponent: exponent.parse().ok()?,
-        })
+        Some(Decimal { text, whole, fraction, exponent: exponent.parse().ok()? })
     }
 
-    /// The number, if it is a whole number of 64 bits. `1.0` and `1e3` are whole numbers.
-    pub fn to_integer(self) -> Option<i64> {
-        let (value, _) = self.scaled(0).filter(|(_, is_exact)| *is_exact)?;
-        i64::try_from(value).ok()
+    /// The number, if it is a whole number of 128 bits. `1.0` and `1e3` are whole numbers.
+    pub fn to_integer(self) -> Option<i128> {
+        self.scaled(0).filter(|(_, is_exact)| *is_exact).map(|(value, _)| value)
     }
 
-    /// The number as a Unix time in nanoseconds. Its size tells whether it has seconds, milliseconds, microseconds or
-    /// nanoseconds, which is right for the years 1973 to 2262. Returns `None` before 1970 and after 2262.
-    pub fn to_unix_nanos(self) -> Option<i64> {
-        let power = match self.scaled(0)?.0 {
-            ..100_000_000_000 => 9,
-            100_000_000_000..100_000_000_000_000 => 6,
-            100_000_000_000_000..100_000_000_000_000_000 => 3,
-            _ => 0,
-        };
-        i64::try_from(self.scaled(power)?.0).ok().filter(|nanos| *nanos >= 0)
+    /// The nearest float. Returns `None` if the number is too large.
+    pub fn to_float(self) -> Option<f64> {
+        self.text.parse().ok().filter(|number: &f64| number.is_finite())
+    }
+
+    /// The text of the number with this many decimal places. A half is rounded away from zero. Returns `None` if the result
+    /// has more than 37 digits.
+    pub fn rounded(self, places: i32) -> Option<String> {
+        let (tenths, _) = self.scaled(i64::from(places) + 1)?;
+        let digits = tenths.checked_add(5 * tenths.signum())? / 10;
+        Some(format!("{digits}e{}", places.checked_neg()?))
     }
 
     /// The number times ten to the `power`, without its fraction. Returns `None` if that is too large.
@@ -64,7 +71,7 @@ impl<'a> Decimal<'a> {
         if places > 0 && value != 0 {
             value = value.checked_mul(10_i128.checked_pow(u32::try_from(places).ok()?)?)?;
         }
-        Some((if self.is_negative { -value } else { value }, is_exact))
+        Some((if self.text.starts_with('-') { -value } else { value }, is_exact))
     }
 }
 
@@ -74,7 +81,6 @@ mod tests {
 
     #[test]
     fn whole_numbers_are_exact_in_any_spelling() {
-        let integer = |text: &str| Decimal::parse(text).and_then(Decimal::to_integer);
         for (text, expected) in [
             ("1.0", 1),
             ("-1.50e+2", -150),
@@ -82,21 +88,38 @@ mod tests {
             ("0e999", 0),
             ("9007199254740993.0", 9_007_199_254_740_993),
         ] {
-            assert_eq!(integer(text), Some(expected), "{text}");
+            assert_eq!(parse_integer(text), Some(expected), "{text}");
         }
         for text in
             ["", "-", "1e", "x", "1.5", "1.00000000000000000001", "1e-9", "9223372036854775808", "1e999"]
         {
-            assert_eq!(integer(text), None, "{text}");
+            assert_eq!(parse_integer(text), None, "{text}");
         }
     }
 
     #[test]
-    fn the_size_of_a_unix_time_tells_its_unit() {
-        let nanos = |text: &str| Decimal::parse(text).and_then(Decimal::to_unix_nanos);
-        for text in ["1700000000.123", "1700000000123", "1.700000000123e15", "1700000000123000000"] {
-            assert_eq!(nanos(text), Some(1_700_000_000_123_000_000), "{text}");
+    fn a_float_has_only_digits_a_point_and_an_exponent() {
+        for (text, expected) in [(" 21.5\n", 21.5), ("+1", 1.0), ("-.5", -0.5), ("5.", 5.0), ("007E-1", 0.7)]
+        {
+            assert_eq!(parse_float(text), Some(expected), "{text}");
         }
-        assert_eq!([nanos("-1"), nanos("20260131120000")], [None, None]);
+        for text in ["", ".", "+-1", "12,5", "1,000", "1 000", "1_0", "0x10", "NaN", "inf", "1e999", "5 kW"] {
+            assert_eq!(parse_float(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn rounding_uses_the_written_digits() {
+        for (text, places, expected) in [
+            ("1.005", 2, 1.01),
+            ("1.00499999999999999999", 2, 1.0),
+            ("-2.5", 0, -3.0),
+            ("0.04", 0, 0.0),
+            ("1250", -2, 1300.0),
+            ("1.5e-20", 20, 2e-20),
+        ] {
+            let rounded = Decimal::parse(text).unwrap().rounded(places).unwrap();
+            assert_eq!(parse_float(&rounded), Some(expected), "{text}");
+        }
     }
 }

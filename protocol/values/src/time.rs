@@ -1,147 +1,172 @@
-//! Points in time: RFC 3339 and ISO 8601, HTTP dates, and the forms that .NET writes in the `en-US` locale.
+//! Points in time. [`TimeReader`] reads the times that people and devices write, and refuses a text with two meanings.
+//!
+//! [`ParsedTime`] and [`parse_dotnet_time`] read a time as .NET does, for Azure's own languages and protocols.
 
+mod dotnet;
+mod forms;
 pub mod pattern;
-mod reader;
+#[cfg(test)]
+mod tests;
 
 use jiff::SignedDuration;
-use jiff::civil::{self, Date, DateTime};
-use jiff::fmt::rfc2822::DateTimeParser;
-use jiff::fmt::temporal::{Pieces, PiecesOffset};
-use jiff::tz::Offset;
+use jiff::civil::{self, DateTime};
+use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 
-use crate::InvalidValue;
+pub use self::dotnet::{ParsedTime, parse_dotnet_time};
+pub use self::forms::{DateOrder, InvalidTime, Suffix};
+use crate::{Decimal, InvalidValue};
 
 const YEAR_1970: DateTime = civil::date(1970, 1, 1).at(0, 0, 0, 0);
+/// A smaller number is more likely an uptime or a counter than a Unix time.
+const YEAR_2000_NANOS: i64 = 946_684_800_000_000_000;
+const NANOS_PER_MS: i128 = 1_000_000;
+/// A skipped local time is accepted within this distance from its arrival.
+const SKIPPED_DISTANCE_MAX: SignedDuration = SignedDuration::from_mins(30);
 
-/// Parses a time as milliseconds since 1970. A time without an offset is in UTC.
+/// Parses a time as milliseconds since 1970, with the default [`TimeReader`].
 ///
 /// # Errors
-/// Those of [`ParsedTime::parse`], and a time before 1970.
+/// Those of [`TimeReader::read`], and a time before 1970.
 pub fn parse_time(text: &str) -> Result<u64, InvalidValue> {
-    let ms = ParsedTime::parse(text)?.since_1970().as_nanos().div_euclid(1_000_000);
-    u64::try_from(ms).map_err(|_| InvalidValue::new(text, "a time from 1970 on"))
+    in_utc(text)?.unix_ms().ok_or_else(|| InvalidValue::new(text, "a time from 1970 on"))
 }
 
 /// Like [`parse_time`], but a time before 1970 becomes 0.
 ///
 /// # Errors
-/// Those of [`ParsedTime::parse`].
+/// Those of [`TimeReader::read`].
 pub fn parse_time_saturating(text: &str) -> Result<u64, InvalidValue> {
-    Ok(u64::try_from(ParsedTime::parse(text)?.since_1970().as_millis()).unwrap_or(0))
+    Ok(in_utc(text)?.unix_ms().unwrap_or(0))
+}
+
+fn in_utc(text: &str) -> Result<Time, InvalidValue> {
+    TimeReader::default().read(text, 0).map_err(|error| InvalidValue::new(text, error.expected()))
+}
+
+/// Whether the text has the form of a date such as `20260131`.
+pub fn is_compact_date(text: &str) -> bool {
+    let text = text.trim();
+    text.len() == 8 && matches!(text.parse::<u32>(), Ok(19_000_101..=21_991_231))
 }
 
 /// A time with its full precision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ParsedTime {
-    /// The date and time, in UTC if the text names a zone.
-    pub civil: DateTime,
-    /// How the text names its zone.
-    pub suffix: Suffix,
+pub struct Time {
+    /// The date and time in UTC.
+    pub utc: DateTime,
+    /// The date and time in the text. For a Unix time, it equals `utc`.
+    pub written: DateTime,
+    /// Whether the text has an offset, names UTC, or is a Unix time.
+    pub has_offset: bool,
 }
 
-/// How a timestamp names its zone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Suffix {
-    /// It names no zone.
-    None,
-    /// `Z`, `GMT` or `UTC`.
-    Z,
-    /// An offset such as `+01:00`.
-    Offset,
+impl Time {
+    /// The time at this many nanoseconds since 1970. Returns `None` outside the years 1 to 9999.
+    pub fn from_unix_nanos(nanos: i128) -> Option<Time> {
+        let seconds = i64::try_from(nanos / 1_000_000_000).ok()?;
+        let since_1970 = SignedDuration::new(seconds, (nanos % 1_000_000_000) as i32);
+        let utc = YEAR_1970.checked_add(since_1970).ok().filter(|utc| utc.year() >= 1)?;
+        Some(Time { utc, written: utc, has_offset: true })
+    }
+
+    /// The nanoseconds since 1970.
+    pub fn unix_nanos(self) -> i128 {
+        self.utc.duration_since(YEAR_1970).as_nanos()
+    }
+
+    /// The milliseconds since 1970, or `None` for an earlier time.
+    pub fn unix_ms(self) -> Option<u64> {
+        self.unix_nanos().div_euclid(NANOS_PER_MS).try_into().ok()
+    }
 }
 
-impl ParsedTime {
-    /// Parses a time in any known form. A date alone means its midnight.
+/// The parser of times. Its fields supply what a text doesn't state.
+#[derive(Clone, Debug, Default)]
+pub struct TimeReader {
+    /// The zone of times without an offset. The default is UTC.
+    pub zone: Option<TimeZone>,
+    /// The meaning of dates such as `07/01/2026`. By default, they are refused.
+    pub date_order: Option<DateOrder>,
+}
+
+impl TimeReader {
+    /// Reads a written time, a date such as `20260701`, or a Unix time. A date alone means its midnight.
+    ///
+    /// `near_ms` is when the text has arrived. If the zone's clocks show a local time twice, the nearer instant counts.
     ///
     /// # Errors
-    /// Any other text, and a date that the calendar doesn't have.
-    pub fn parse(text: &str) -> Result<ParsedTime, InvalidValue> {
-        let trimmed = text.trim();
-        iso_8601(trimmed)
-            .or_else(|| reader::common_forms(trimmed))
-            .or_else(|| rfc_2822(trimmed))
-            .ok_or_else(|| InvalidValue::new(text, "a time such as 2026-01-31T08:00:00Z"))
+    /// The text isn't a time, or can stand for several times.
+    pub fn read(&self, text: &str, near_ms: u64) -> Result<Time, InvalidTime> {
+        self.read_with(text, || near_ms)
     }
 
-    /// Parses a time that has the form of a .NET [`pattern`]. A pattern without a date or a year takes them from `today`.
+    /// Like [`TimeReader::read`]. It calls `near_ms` only for a local time that is repeated or skipped.
     ///
     /// # Errors
-    /// The text doesn't match the pattern.
-    pub fn parse_exact(text: &str, pattern: &str, today: Date) -> Result<ParsedTime, InvalidValue> {
-        reader::exact(text.trim(), pattern, today)
-            .ok_or_else(|| InvalidValue::new(text, "a time in the given format"))
+    /// As [`TimeReader::read`].
+    pub fn read_with(&self, text: &str, near_ms: impl FnOnce() -> u64) -> Result<Time, InvalidTime> {
+        if let Some(number) = Decimal::parse(text).filter(|_| !is_compact_date(text)) {
+            return unix_time(number).ok_or(InvalidTime::NoUnixTime);
+        }
+        let found = match forms::parse(text, self.date_order) {
+            Err(InvalidTime::ZoneName) => return self.with_abbreviation(text).ok_or(InvalidTime::ZoneName),
+            found => found?,
+        };
+        let has_offset = found.suffix != Suffix::None;
+        let offset = match &self.zone {
+            Some(zone) if !has_offset => local_offset(zone, found.local, near_ms)?,
+            _ => found.offset,
+        };
+        let utc = found.local.checked_sub(offset).map_err(|_| InvalidTime::Unknown)?;
+        Ok(Time { utc, written: found.local, has_offset })
     }
 
-    /// The time since 1970. A time without a zone counts as UTC.
-    pub fn since_1970(self) -> SignedDuration {
-        self.civil.duration_since(YEAR_1970)
+    /// A time that ends in the abbreviation which the reader's zone has at that time, such as `CEST` in Berlin.
+    fn with_abbreviation(&self, text: &str) -> Option<Time> {
+        let (zone, (rest, name)) = (self.zone.as_ref()?, text.trim().rsplit_once(' ')?);
+        let local =
+            forms::parse(rest, self.date_order).ok().filter(|found| found.suffix == Suffix::None)?.local;
+        let instants =
+            [zone.to_ambiguous_timestamp(local).earlier(), zone.to_ambiguous_timestamp(local).later()];
+        let instant = instants.into_iter().flatten().find(|instant| {
+            zone.to_datetime(*instant) == local && zone.to_offset_info(*instant).abbreviation() == name
+        })?;
+        Some(Time { utc: Offset::UTC.to_datetime(instant), written: local, has_offset: true })
     }
 }
 
-/// Messages carry their times in this form, so it is tried first and allocates nothing.
-fn iso_8601(text: &str) -> Option<ParsedTime> {
-    let pieces = Pieces::parse(text).ok()?;
-    let local = pieces.date().to_datetime(pieces.time().unwrap_or(civil::Time::midnight()));
-    match pieces.offset() {
-        // The name of a zone, as in `[Europe/Berlin]`, is not looked up.
-        None if pieces.time_zone_annotation().is_some() => None,
-        None => Some(ParsedTime { civil: local, suffix: Suffix::None }),
-        Some(PiecesOffset::Zulu) => Some(ParsedTime { civil: local, suffix: Suffix::Z }),
-        Some(offset) => {
-            let offset = SignedDuration::from_secs(offset.to_numeric_offset().seconds().into());
-            Some(ParsedTime { civil: local.checked_sub(offset).ok()?, suffix: Suffix::Offset })
-        }
-    }
+/// The size of the number tells whether it has seconds, milliseconds, microseconds or nanoseconds.
+fn unix_time(number: Decimal<'_>) -> Option<Time> {
+    let power = match number.times_power_of_ten(0)? {
+        ..100_000_000_000 => 9,
+        100_000_000_000..100_000_000_000_000 => 6,
+        100_000_000_000_000..100_000_000_000_000_000 => 3,
+        _ => 0,
+    };
+    let nanos =
+        i64::try_from(number.times_power_of_ten(power)?).ok().filter(|nanos| *nanos >= YEAR_2000_NANOS)?;
+    Time::from_unix_nanos(nanos.into())
 }
 
-fn rfc_2822(text: &str) -> Option<ParsedTime> {
-    let instant = DateTimeParser::new().parse_timestamp(text).ok()?;
-    Some(ParsedTime { civil: Offset::UTC.to_datetime(instant), suffix: Suffix::Offset })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn all_forms_name_the_same_time() {
-        for text in [
-            "2026-11-24T06:15:38Z",
-            "2026-11-24T06:15:38",
-            "2026-11-24 06:15:38.000",
-            "2026-11-24T06:15:38.000000000000000000001Z",
-            "2026-11-24T07:15:38+01:00",
-            "2026-11-24T07:15:38+01:00[Europe/Berlin]",
-            "2026-11-24T01:15:38-0500",
-            "2026-11-24T6:15:38Z",
-            "20261124T061538Z",
-            "11/24/2026 7:15:38 AM +01:00",
-            "Tue, 24 Nov 2026 06:15:38 GMT",
-            "Tue, 24 Nov 2026 01:15:38 EST",
-            "Tuesday, 24-Nov-26 06:15:38 GMT",
-            "Tue Nov 24 06:15:38 2026",
-        ] {
-            assert_eq!(parse_time(text), Ok(1_795_500_938_000), "{text}");
-        }
-        assert_eq!(parse_time("1970-01-02"), Ok(86_400_000));
-        assert_eq!(parse_time("9999-12-31T23:59:59.9999999Z"), Ok(253_402_300_799_999));
+fn local_offset(
+    zone: &TimeZone,
+    local: DateTime,
+    near_ms: impl FnOnce() -> u64,
+) -> Result<SignedDuration, InvalidTime> {
+    let duration = |offset: Offset| SignedDuration::from_secs(offset.seconds().into());
+    let (before, after, is_skipped) = match zone.to_ambiguous_timestamp(local).offset() {
+        AmbiguousOffset::Unambiguous { offset } => return Ok(duration(offset)),
+        AmbiguousOffset::Fold { before, after } => (duration(before), duration(after), false),
+        AmbiguousOffset::Gap { before, after } => (duration(before), duration(after), true),
+    };
+    let near_nanos = i128::from(near_ms()) * NANOS_PER_MS;
+    let distance = |offset: SignedDuration| {
+        (local.duration_since(YEAR_1970).as_nanos() - offset.as_nanos() - near_nanos).abs()
+    };
+    let nearer = if distance(before) <= distance(after) { before } else { after };
+    // A clock that changes its offset a little late or early shows a skipped time. Only a prompt arrival proves that.
+    if is_skipped && distance(nearer) > SKIPPED_DISTANCE_MAX.as_nanos() {
+        return Err(InvalidTime::Skipped);
     }
-
-    #[test]
-    fn invalid_times() {
-        for text in [
-            "",
-            "soon",
-            "1812219605",
-            "2026-02-29T00:00:00Z",
-            "2026-11-24T24:00:00Z",
-            "2026-11-24T06:15:38.12x",
-            "2026-11-2éT06:15:38",
-            "2026-11-24T06:15:38[Europe/Berlin]",
-            "0001-01-01T00:00:00Z",
-        ] {
-            assert!(parse_time(text).is_err(), "{text}");
-        }
-        assert_eq!(parse_time_saturating("0001-01-01T00:00:00Z"), Ok(0));
-    }
+    Ok(nearer)
 }

@@ -10,7 +10,7 @@ use fleetline_devices::{AckMode, CommandRow, Property, SystemPropertyRow};
 use fleetline_iothub::bag::{SystemProperty, format_time, is_stamped_name};
 use fleetline_iothub::limits::PROPERTIES_MAX;
 use fleetline_iothub::names::check_message_id;
-use fleetline_values::parse_time;
+use fleetline_values::parse_dotnet_time;
 
 use crate::original_message::{self, StampNames, Texts};
 use crate::value_text;
@@ -227,7 +227,7 @@ impl<'a> Incoming<'a> {
         let ack = AckMode::parse(value(SystemProperty::Ack)).ok_or_else(unknown)?;
         let expires_ms = match value(SystemProperty::Expiry) {
             "" => 0,
-            text => parse_time(text)
+            text => parse_dotnet_time(text)
                 .map_err(|_| MessageError::Invalid("absolute-expiry-time is out of range".to_owned()))?,
         };
         let message_id = match value(SystemProperty::MessageId) {

@@ -102,7 +102,7 @@ fn parse(query: &Query) -> Result<(Search, Vec<NodeId>), String> {
     let text = |name: &str| query.form(name).unwrap_or_default().trim().to_owned();
     let time = |name: &str| {
         let Some(text) = query.get(name).filter(|text| !text.is_empty()) else { return Ok(None) };
-        let time_ms = text.trim().parse().ok().or_else(|| fleetline_values::parse_time(text).ok());
+        let time_ms = fleetline_values::parse_time(text).ok().or_else(|| text.trim().parse().ok());
         let invalid = || {
             format!(
                 "the parameter {name} must be milliseconds since 1970, or a time such as 2027-01-11T09:00:00Z"

@@ -1,15 +1,7 @@
 //! Converts between Kafka records and stored records.
 //!
 //! The key is the record's `device`, the value is its body, and the headers are its application properties. Three system
-//! properties hold what these can't express:
-//!
-//! | Property | Content |
-//! |---|---|
-//! | `KAFKA_KEY` | A key that is too long for `device`. The property is repeated for each 64 KiB. |
-//! | `KAFKA_NULLS` | One byte of flags, and then one byte with the index of each header whose value is null. |
-//! | `KAFKA_HEADER_REST` | One byte with the index of a header, and the next part of its value after the first 64 KiB. The property is repeated for each part. |
-//!
-//! An empty `device` is a null key, unless a flag says otherwise. So the usual record needs none of them.
+//! properties hold what these can't express, as [`KafkaParts`] describes.
 
 use std::borrow::Cow;
 
@@ -21,7 +13,7 @@ use fleetline_hub::devices::record_origin::{auth_method, sender};
 use fleetline_iothub::bag::internal::{
     KAFKA_EMPTY_KEY, KAFKA_HEADER_REST, KAFKA_KEY, KAFKA_NULL_VALUE, KAFKA_NULLS,
 };
-use fleetline_iothub::bag::{SystemProperty, is_stamped_name};
+use fleetline_iothub::bag::{KafkaParts, SystemProperty, is_stamped_name};
 use fleetline_kafka::{BatchWriter, ErrorCode, RecordBatch};
 use fleetline_types::TimestampMs;
 use fleetline_types::utc::format_time;
@@ -136,42 +128,21 @@ type Headers<'a> = SmallVec<(Cow<'a, str>, Option<Cow<'a, [u8]>>), 8>;
 
 /// Adds a stored record to a Kafka batch. Returns `false` if the batch doesn't take it.
 pub(crate) fn push(writer: &mut BatchWriter, record: &RecordView, delivery: Delivery) -> bool {
-    let mut long_key = Vec::new();
-    let mut nulls: &[u8] = &[];
-    let mut rests: Vec<(&u8, &[u8])> = Vec::new();
-    let mut has_named_properties = false;
-    for (number, value) in record.system_slices() {
-        match number {
-            KAFKA_KEY => long_key.extend_from_slice(value),
-            KAFKA_NULLS => nulls = value,
-            KAFKA_HEADER_REST => rests.extend(value.split_first()),
-            _ => has_named_properties = true,
-        }
-    }
-    let (flags, null_headers) = nulls.split_first().map_or((0, nulls), |(flags, rest)| (*flags, rest));
-    let key: &[u8] = if long_key.is_empty() { &record.device } else { &long_key };
-    let key = (!key.is_empty() || flags & KAFKA_EMPTY_KEY != 0).then_some(key);
-    let value = (!record.body.is_empty() || flags & KAFKA_NULL_VALUE == 0).then_some(&record.body[..]);
-
-    let sender = if has_named_properties { sender(record) } else { None };
+    let parts = KafkaParts::new(record.system_slices());
+    let sender = if parts.has_other_properties { sender(record) } else { None };
+    let amqp = delivery.amqp_headers && sender.is_some();
     let mut headers = Headers::new();
     for (index, (name, value)) in record.property_slices().enumerate() {
-        let is_null = value.is_empty() && null_headers.iter().any(|null| usize::from(*null) == index);
-        let mut value = Cow::Borrowed(value);
-        if value.len() == PROPERTY_BYTES_MAX {
-            for (_, part) in rests.iter().filter(|(of, _)| usize::from(**of) == index) {
-                value.to_mut().extend_from_slice(part);
-            }
-        }
-        let value = header_value(value, delivery.amqp_headers && sender.is_some());
-        headers.push((String::from_utf8_lossy(name), (!is_null).then_some(value)));
+        let value = parts.header(index, value).map(|value| header_value(value, amqp));
+        headers.push((String::from_utf8_lossy(name), value));
     }
-    if has_named_properties {
+    if parts.has_other_properties {
         add_system_headers(&mut headers, record, sender.as_deref(), delivery);
     }
     let time = if delivery.keeps_time { record.time } else { delivery.enqueued };
     let headers = headers.iter().map(|(name, value)| (&**name, value.as_deref()));
-    writer.push(delivery.offset as i64, time.0 as i64, key, value, headers)
+    let (key, value) = (parts.key(&record.device), parts.value(&record.body));
+    writer.push(delivery.offset as i64, time.0 as i64, key.as_deref(), value, headers)
 }
 
 /// Adds the system properties under the names that Event Hubs readers know.

@@ -219,7 +219,11 @@ impl Health {
             .extend(level_rise::unmigrated(&self.control.view()).map(fleetline_health::setting_not_migrated));
         for name in migration::converted_settings() {
             for notice in migration::notices(name, &self.control.view().hub_value(name)) {
-                found.push(fleetline_health::access_converted(&notice.subject, &notice.entries, notice.text));
+                found.push(fleetline_health::setting_converted(
+                    &notice.subject,
+                    &notice.entries,
+                    notice.text,
+                ));
             }
         }
 

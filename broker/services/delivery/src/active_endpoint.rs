@@ -87,13 +87,9 @@ impl Planner {
         let name = &*self.context.name;
         let names_endpoint = |names: &[String]| names.iter().any(|other| other == name);
         let mut relevant = routing.clone();
-        // The fallback route depends on the routes and the data rules of all endpoints.
-        if name == BUILT_IN {
-            for other in relevant.endpoints.values_mut() {
-                *other = Endpoint { data_rules: other.data_rules, ..Endpoint::default() };
-            }
-        } else {
-            relevant.endpoints.clear();
+        relevant.endpoints.clear();
+        // The fallback route depends on the routes of all endpoints.
+        if name != BUILT_IN {
             relevant.routes.retain(|route| names_endpoint(&route.endpoint_names));
         }
         relevant.enrichments.retain(|enrichment| names_endpoint(&enrichment.endpoint_names));
@@ -117,18 +113,18 @@ impl Planner {
     ) -> Result<Pipeline, String> {
         let Context { name, hub_name, .. } = &self.context;
         let rules = Rules::new(routing, name, hub_name).map_err(|error| error.to_string())?;
-        let data_rules = definition.data_rules;
         let target = match kept {
             Some(target) => target,
-            None => match (self.opener)(Context { data_rules, ..self.context.clone() }, &definition.kind)? {
+            None => match (self.opener)(self.context.clone(), &definition.kind)? {
                 Sink::Own(follower) => {
                     let destination = Arc::clone(&follower);
                     Target::Own(follower, Arc::new(Outlet::new(destination, 0, self.progress.clone())))
                 }
-                Sink::Batches(destination) => {
-                    let outlet = Outlet::new(destination, definition.rate, self.progress.clone());
-                    Target::Batches(Arc::new(outlet.with_data_rules(data_rules)))
-                }
+                Sink::Batches(destination) => Target::Batches(Arc::new(Outlet::new(
+                    destination,
+                    definition.rate,
+                    self.progress.clone(),
+                ))),
             },
         };
         Ok(Pipeline { origins: rules.origins(), rules: Arc::new(rules), target })

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_routes::Output;
-use fleetline_routes::setting::DataRules;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -27,7 +26,7 @@ const FIRST_TIME: Duration = Duration::from_secs(1);
 const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The right to have a call in progress.
-pub(crate) type Permit = [Option<OwnedSemaphorePermit>; 3];
+pub(crate) type Permit = [Option<OwnedSemaphorePermit>; 2];
 
 /// The times of the slowest and the fastest recent success.
 struct CallTimes {
@@ -53,8 +52,6 @@ pub struct Outlet {
     slow_calls: Arc<Semaphore>,
     /// The share of `parked_calls` that retries may take.
     retries: Arc<Semaphore>,
-    /// Whether all calls count toward [`Limits::in_flight`].
-    counts_all_calls: bool,
     /// Whether the destination takes one batch of a partition at a time, whatever the rate is.
     has_one_lane: bool,
     times: Arc<Mutex<CallTimes>>,
@@ -85,18 +82,12 @@ impl Outlet {
             parked_calls: calls(half),
             slow_calls: calls(limits.in_flight),
             retries: calls(half * 3 / 4),
-            counts_all_calls: false,
             has_one_lane,
             times: Arc::new(Mutex::new(CallTimes { slowest: FIRST_TIME, fastest: FIRST_TIME })),
             screens: AtomicBool::new(false),
             rate,
             next_slot: Mutex::new(Instant::now()),
         }
-    }
-
-    /// A lenient endpoint never has more than [`Limits::in_flight`] calls, because its destination may allow no more connections.
-    pub(crate) fn with_data_rules(self, data_rules: DataRules) -> Outlet {
-        Outlet { counts_all_calls: !data_rules.is_strict(), ..self }
     }
 
     /// Tells whether an output needs no call.
@@ -148,24 +139,17 @@ impl Outlet {
 
     /// Waits until fewer than [`Limits::in_flight`] calls are in progress.
     pub(crate) async fn admit(&self) -> Permit {
-        [acquire(&self.in_flight, true).await, None, None]
+        [acquire(&self.in_flight, true).await, None]
     }
 
     /// Waits for one of the calls of parked messages.
     pub(crate) async fn admit_parked(&self, is_retry: bool) -> Permit {
-        [
-            acquire(&self.retries, is_retry).await,
-            acquire(&self.parked_calls, true).await,
-            acquire(&self.in_flight, self.counts_all_calls).await,
-        ]
+        [acquire(&self.retries, is_retry).await, acquire(&self.parked_calls, true).await]
     }
 
     /// Frees the permit of a slow call for other senders, unless too many calls are slow.
     pub(crate) fn for_slow_call(&self, permit: Permit) -> Permit {
-        match self.slow_calls.clone().try_acquire_owned() {
-            Ok(slow) if !self.counts_all_calls => [Some(slow), None, None],
-            _ => permit,
-        }
+        self.slow_calls.clone().try_acquire_owned().map_or(permit, |slow| [Some(slow), None])
     }
 
     /// Waits until the endpoint's rate allows this many messages.

@@ -11,7 +11,6 @@ use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
 use fleetline_outbound::{AddressRule, Pause};
-use fleetline_routes::setting::DataRules;
 use fleetline_routes::{Output, Position};
 use fleetline_runtime::cursor::Checkpoint;
 use fleetline_types::{PartitionId, Term};
@@ -54,7 +53,6 @@ pub(crate) struct Context {
     /// The first label of the hub's host name.
     pub(crate) hub_name: Arc<str>,
     pub(crate) options: Arc<DeliveryOptions>,
-    pub(crate) data_rules: DataRules,
 }
 
 impl Context {
@@ -67,8 +65,8 @@ impl Context {
         let metadata = cluster.hub().metadata();
         let hub_name = hub_name(&cluster.devices().settings().host_name).into();
         let cluster_id = metadata.cluster.into();
-        let (era, data_rules) = (metadata.era, DataRules::default());
-        Context { cluster, name: name.into(), generation, era, cluster_id, hub_name, options, data_rules }
+        let era = metadata.era;
+        Context { cluster, name: name.into(), generation, era, cluster_id, hub_name, options }
     }
 
     /// The rule for the endpoint's connections. Unlike the cluster's rule, its pause ends when the endpoint is resumed.
@@ -130,7 +128,7 @@ pub struct Limits {
     /// positions needs one lane.
     pub lanes: usize,
     /// The most concurrent calls of [`Destination::deliver`] on one node. Parked messages have half as many more, and overdue
-    /// calls as many more, unless the endpoint's data rules are lenient.
+    /// calls as many more.
     pub in_flight: usize,
     /// The pause after a delivery that has caught up with the log, which makes the next batch larger.
     pub linger: Duration,

@@ -327,7 +327,7 @@ impl Follower {
         };
         let Target::Batches(outlet) = &pipeline.target else { return Ok(Wait::Nothing) };
         self.reader.windows.observe(&page);
-        self.progress.set_window(pipeline.rules.window_ms());
+        self.progress.set_window(&pipeline.rules);
         if page.skipped > 0 {
             self.courier.record_loss(cursor.next..page.first).await?;
             self.move_cursor(cursor, page.first);

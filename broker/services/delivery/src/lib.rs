@@ -53,6 +53,7 @@ mod route_owner;
 mod route_versions;
 mod scheduler;
 mod service;
+mod shared_folder;
 mod source;
 mod sparkplug_births;
 #[cfg(test)]

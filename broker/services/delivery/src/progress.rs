@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
-use fleetline_routes::{Counts, Window};
+use fleetline_routes::{Counts, Rules, Window};
 use fleetline_runtime::health::{Description, Outages};
 use fleetline_types::{Offset, PartitionId, Term, TimestampMs};
 use metrics::{Counter, Histogram, counter, histogram};
@@ -270,6 +270,7 @@ impl Progress {
             report: Mutex::new(report),
             wants_skip: AtomicBool::new(false),
             window_ms: AtomicU64::new(0),
+            result_delay_ms: AtomicU64::new(0),
         });
         let mut partitions = self.partitions.lock();
         partitions.retain(|partition| partition.strong_count() > 0);
@@ -442,7 +443,7 @@ impl Progress {
                     route,
                     messages = count.errors,
                     suppressed,
-                    "a route can't evaluate messages: their body isn't JSON or can't be decoded, their content type isn't JSON, or `each` finds no array (use [*] for a single value, or .* for an object)"
+                    "a route can't evaluate messages: their body isn't JSON or can't be decoded, their content type isn't JSON, a selected value can't be converted (see `fleetline dead-letter list`), or `each` finds no array (use [*] for a single value, or .* for an object)"
                 );
             }
             let mut totals = self.totals.lock();
@@ -467,6 +468,8 @@ pub(crate) struct PartitionProgress {
     wants_skip: AtomicBool,
     /// The length of the endpoint's windows, or 0.
     window_ms: AtomicU64,
+    /// How long results wait after the end of their window.
+    result_delay_ms: AtomicU64,
 }
 
 impl Drop for PartitionProgress {
@@ -514,15 +517,20 @@ impl PartitionProgress {
         totals.unmatched += selection.unmatched;
     }
 
-    pub(crate) fn set_window(&self, window_ms: Option<u64>) {
-        self.window_ms.store(window_ms.unwrap_or(0), Ordering::Relaxed);
+    pub(crate) fn set_window(&self, rules: &Rules) {
+        let window_ms = rules.window_ms().unwrap_or(0);
+        self.window_ms.store(window_ms, Ordering::Relaxed);
+        self.result_delay_ms.store(if rules.has_device_time() { window_ms } else { 0 }, Ordering::Relaxed);
     }
 
     /// The time from which a record can be delivered. Waiting for the end of its window doesn't make an endpoint late.
     pub(crate) fn due_ms(&self, enqueued_ms: u64) -> u64 {
         match self.window_ms.load(Ordering::Relaxed) {
             0 => enqueued_ms,
-            length_ms => Window::at(TimestampMs(enqueued_ms), length_ms).end_ms,
+            length_ms => {
+                Window::at(TimestampMs(enqueued_ms), length_ms).end_ms
+                    + self.result_delay_ms.load(Ordering::Relaxed)
+            }
         }
     }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_hub::stream::HubError;
-use fleetline_routes::Origin;
 use fleetline_routes::setting::ROUTING;
+use fleetline_routes::{LOOKBACK_WINDOWS_MAX, Origin};
 use fleetline_runtime::cursor::Start;
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::readers::{Reader, ReaderKind, Readers};
@@ -63,13 +63,15 @@ impl Readers for Delivery {
             }
             // A disabled route may have left windows behind.
             let routes = routing.routes.iter().filter(|route| route.endpoint_names.contains(name));
-            let window_ms = routes.filter_map(|route| route.window_ms()).max();
+            let lookback_ms = routes.filter_map(|route| {
+                Some(route.window_ms()? * if route.time.is_empty() { 1 } else { 1 + LOOKBACK_WINDOWS_MAX })
+            });
             let earlier = self.needed_records.first(&*self.cluster, name, partition).await?;
             readers.push(Reader {
                 groups: vec![group_name(name, endpoint.generation)],
                 processed: running.get(name).copied(),
                 earlier,
-                lookback: Duration::from_millis(window_ms.unwrap_or(0)),
+                lookback: Duration::from_millis(lookback_ms.max().unwrap_or(0)),
                 ..Reader::new(name.as_str(), Start::At(TimestampMs(endpoint.start_ms)))
             });
         }

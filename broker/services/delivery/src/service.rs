@@ -35,6 +35,7 @@ use crate::owner_name::split_name;
 use crate::parked::needed_records::NeededRecords;
 use crate::progress::{Progress, Report};
 use crate::route_versions::History;
+use crate::shared_folder::SharedFolder;
 use crate::{cleanup, endpoints, follower, health_issues, partitions};
 
 /// Asks a node for its report of each endpoint.
@@ -88,6 +89,7 @@ pub struct Delivery {
     history_outages: Arc<Outages>,
     birth_outages: Arc<Outages>,
     full_streams: Mutex<Vec<String>>,
+    shared_folder: SharedFolder,
 }
 
 impl Delivery {
@@ -130,6 +132,7 @@ impl Delivery {
                 )
             })),
             full_streams: Mutex::default(),
+            shared_folder: SharedFolder::default(),
         });
         Router::new(ServiceId::DELIVERY, Arc::downgrade(&delivery))
             .on(REPORTS, |delivery: Arc<Delivery>, _, ()| async move { Ok(delivery.reports().await) })
@@ -330,6 +333,7 @@ impl Service for Delivery {
             biased;
             () = tasks => {}
             () = self.monitor() => {}
+            () = self.shared_folder.watch(&*self.cluster, self.options.files_folder.as_deref()) => {}
         }
     }
 
@@ -347,6 +351,7 @@ impl Service for Delivery {
         let settings = self.devices.settings();
         let mut found = self.history_outages.issues();
         found.extend(self.birth_outages.issues());
+        found.extend(self.shared_folder.issue(self.cluster.node()));
         for outbox in self.outboxes() {
             found.extend(outbox.progress.outages.issues());
             found.extend(health_issues::of_endpoint(

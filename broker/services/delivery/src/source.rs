@@ -43,7 +43,7 @@ impl Source {
         from: Offset,
         counted: Offset,
     ) -> Result<Selection, HubError> {
-        self.progress.set_window(self.rules.window_ms());
+        self.progress.set_window(&self.rules);
         self.reader.windows.release(from);
         loop {
             self.reader.devices.leased_settings().await?;

@@ -3,7 +3,6 @@
 mod accounting;
 mod api;
 mod budget;
-mod data_rules;
 mod dead_letters;
 mod failures;
 mod full_partition;

@@ -1,7 +1,8 @@
 //! Finds the records of a window, decides whether the window is closed, and aggregates it from the log.
 //!
 //! Enqueue times never decrease, so a window is a range of offsets. It also ends where the history of routes has another length,
-//! and where the endpoint starts. It closes when a later record exists, or some seconds after its end.
+//! and where the endpoint starts. It closes when a later record exists, or some seconds after its end. Windows by the device's
+//! time also read the neighboring records, so they close with the next window.
 //!
 //! Invariants:
 //! 1. The range depends only on the log and the history, so every leader finds the same groups with the same first messages.
@@ -16,7 +17,7 @@ use std::time::Duration;
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_hub::viewer::Viewer;
-use fleetline_routes::{Aggregation, Inputs, Message, Origin, Rules, Window, WindowCounts};
+use fleetline_routes::{Aggregation, Inputs, Message, Neighbor, Origin, Rules, Window, WindowCounts};
 use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 use tokio::time::Instant;
@@ -53,6 +54,19 @@ enum Phase {
     Add,
     /// Removes the results of the groups that didn't fit into the memory.
     Remove,
+    /// Adds messages outside the window to the groups that follow the device's time.
+    Complete(Neighbor),
+}
+
+/// The records that a window reads.
+struct Records {
+    own: Range<Offset>,
+    /// The end of the next window, if a route follows the device's time. Otherwise the end of `own`.
+    end: Offset,
+    /// When the last of those windows ends.
+    end_ms: u64,
+    /// Whether a later record exists.
+    has_successor: bool,
 }
 
 /// The windows of one length in one partition.
@@ -83,17 +97,22 @@ impl Scan<'_> {
         let times = times_around(window, message.enqueued, self.windows.start_ms);
         // The clock is read first, so that the end of the log is at least as recent.
         let now_ms = self.windows.cluster.devices().now_ms();
-        let (records, has_successor) = self.records(&times, offset).await?;
-        let due_ms = times.end.saturating_add(CLOSE_DELAY_MS);
-        if !has_successor && now_ms < due_ms && self.windows.tested.is_none() {
-            let wait_ms =
-                if now_ms < times.end { OPEN_POLL_MS.min(times.end - now_ms) } else { ENDED_POLL_MS };
+        let records = self.records(window, &times, offset).await?;
+        let due_ms = records.end_ms.saturating_add(CLOSE_DELAY_MS);
+        if !records.has_successor && now_ms < due_ms && self.windows.tested.is_none() {
+            let wait_ms = if now_ms < records.end_ms {
+                OPEN_POLL_MS.min(records.end_ms - now_ms)
+            } else {
+                ENDED_POLL_MS
+            };
             return Ok(Found::Open(Duration::from_millis(wait_ms)));
         }
         let _turn = self.windows.turns.take(self.is_resend).await;
-        if self.is_resend && self.windows.find(offset).is_none() && self.windows.find(records.start).is_none()
+        if self.is_resend
+            && self.windows.find(offset).is_none()
+            && self.windows.find(records.own.start).is_none()
         {
-            self.compute(window, &times, &records, records.start).await?;
+            self.compute(window, &times, &records, records.own.start).await?;
         }
         Ok(Found::Closed(match self.windows.find(offset) {
             Some(pass) => pass,
@@ -101,8 +120,8 @@ impl Scan<'_> {
         }))
     }
 
-    /// The records of the window that has the record `offset`, and whether a record follows them.
-    async fn records(&self, times: &Range<u64>, offset: Offset) -> Result<(Range<Offset>, bool), HubError> {
+    /// The records of the window that has the record `offset`.
+    async fn records(&self, window: Window, times: &Range<u64>, offset: Offset) -> Result<Records, HubError> {
         let (hub, partition) = (self.windows.cluster.hub(), self.partition);
         let log = match self.windows.tested.clone() {
             Some(tested) => tested,
@@ -111,7 +130,7 @@ impl Scan<'_> {
         let mut start =
             hub.resolve(partition, ReadFrom::Time(TimestampMs(times.start))).await?.max(log.start);
         let mut end = hub.resolve(partition, ReadFrom::Time(TimestampMs(times.end))).await?.min(log.end);
-        let mut next = start;
+        let (mut next, mut has_device_time) = (start, false);
         while next < end {
             let span = self.span(next, end).await?;
             let has_length = span.is_exact && span.rules_or(self.current).window_ms() == Some(self.length_ms);
@@ -120,13 +139,20 @@ impl Scan<'_> {
             } else if !has_length {
                 start = span.until;
             }
+            has_device_time |= has_length && span.rules_or(self.current).has_device_time();
             next = span.until;
         }
         if !(start..end).contains(&offset) {
             // Retention or a change of routes has overtaken the caller's read.
             return Err(HubError::Unavailable(format!("the window of the record {offset}")));
         }
-        Ok((start..end, hub.count_records(partition, end..log.end).await? > 0))
+        let (own, mut end_ms) = (start..end, times.end);
+        if has_device_time {
+            end_ms = window.end_ms.saturating_add(self.length_ms);
+            end = hub.resolve(partition, ReadFrom::Time(TimestampMs(end_ms))).await?.min(log.end);
+        }
+        let has_successor = hub.count_records(partition, end..log.end).await? > 0;
+        Ok(Records { own, end, end_ms, has_successor })
     }
 
     async fn span(&self, first: Offset, end: Offset) -> Result<Span, HubError> {
@@ -159,23 +185,23 @@ impl Scan<'_> {
         &self,
         window: Window,
         times: &Range<u64>,
-        records: &Range<Offset>,
+        records: &Records,
         from: Offset,
     ) -> Result<Arc<Pass>, HubError> {
         let setting = self.windows.setting_version();
         self.windows.passes.increment(1);
         let mut pass = Pass {
             window,
-            records: records.clone(),
-            covered: from..records.end,
+            records: records.own.clone(),
+            covered: from..records.own.end,
             results: None,
             counts: WindowCounts::default(),
             counted_from: self.count_from.max(from),
         };
-        if !self.may_lack_start(times.start, records.start).await?
-            && let Some(aggregation) = self.aggregate(records, from).await?
+        if !self.may_lack_start(times.start, records.own.start).await?
+            && let Some(aggregation) = self.aggregate(window, records, from).await?
         {
-            pass.covered.end = aggregation.until().unwrap_or(records.end);
+            pass.covered.end = aggregation.until().unwrap_or(records.own.end);
             let (results, counts) = aggregation.finish();
             (pass.results, pass.counts) = (Some(results), counts);
         }
@@ -185,19 +211,41 @@ impl Scan<'_> {
     /// `None` if a record of the window is gone.
     async fn aggregate(
         &self,
-        records: &Range<Offset>,
+        window: Window,
+        records: &Records,
         from: Offset,
     ) -> Result<Option<Aggregation>, HubError> {
         let memory = self.windows.reserve_for_pass();
-        let mut aggregation = Aggregation::new(memory.bytes());
-        let earlier = self.read(Phase::Remember, records.start..from, &mut aggregation).await?;
+        let mut aggregation = Aggregation::new(window, memory.bytes());
+        let earlier = self.read(Phase::Remember, records.own.start..from, &mut aggregation).await?;
         let Some(unremembered) = earlier else { return Ok(None) };
-        for (phase, range) in [(Phase::Add, from..records.end), (Phase::Remove, unremembered..from)] {
+        for (phase, range) in [(Phase::Add, from..records.own.end), (Phase::Remove, unremembered..from)] {
             if self.read(phase, range, &mut aggregation).await?.is_none() {
                 return Ok(None);
             }
         }
+        if let Some(start_ms) = aggregation.lookback_start_ms() {
+            // The windows before the endpoint's start have had no results.
+            let is_started = window.end_ms > self.windows.start_ms;
+            let previous_ms = window.start_ms.saturating_sub(self.length_ms);
+            let previous_ms = if is_started { previous_ms.max(self.windows.start_ms) } else { previous_ms };
+            let previous = self.first_at(previous_ms).await?.min(records.own.start);
+            for (neighbor, range) in [
+                (Neighbor::Earlier, self.first_at(start_ms).await?..previous),
+                (Neighbor::Previous, previous..records.own.start),
+                (Neighbor::Next, records.own.end..records.end),
+            ] {
+                self.read(Phase::Complete(neighbor), range, &mut aggregation).await?;
+            }
+        }
         Ok(Some(aggregation))
+    }
+
+    /// The first record from a time on. A test of routes has only the tested records.
+    async fn first_at(&self, time_ms: u64) -> Result<Offset, HubError> {
+        let first =
+            self.windows.cluster.hub().resolve(self.partition, ReadFrom::Time(TimestampMs(time_ms))).await?;
+        Ok(self.windows.tested.as_ref().map_or(first, |tested| first.max(tested.start)))
     }
 
     /// Passes the messages of a range to the aggregation. Returns the first record that wasn't passed, or `None` if one is gone.
@@ -215,7 +263,8 @@ impl Scan<'_> {
             let span = self.span(next, range.end).await?;
             let rules = span.rules_or(self.current);
             let mut page = Page::read(&*hub, self.partition, next, read_bytes, Duration::ZERO).await?;
-            if page.skipped > 0 {
+            // The loss of a neighbor is reported with its own window.
+            if page.skipped > 0 && !matches!(phase, Phase::Complete(_)) {
                 return Ok(None);
             }
             page.next = page.next.min(range.end).min(span.until);
@@ -232,10 +281,15 @@ impl Scan<'_> {
                     decoding_since = decoding_since.map(|_| Instant::now());
                 }
                 self.births.observe(&message);
+                if matches!(phase, Phase::Complete(_)) && !aggregation.needs_neighbor(&message) {
+                    continue;
+                }
                 let birth = self.births.needed_by(rules, &message).await?;
                 let inputs = Inputs { birth: birth.as_deref(), ..inputs };
                 let _turn = turn_for(&bodies, &message).await;
-                if matches!(phase, Phase::Add) {
+                if let Phase::Complete(neighbor) = phase {
+                    aggregation.add_neighbor(rules, &message, inputs, neighbor);
+                } else if matches!(phase, Phase::Add) {
                     aggregation.add(rules, &message, inputs, message.offset >= self.count_from);
                 } else if !aggregation.exclude(rules, &message, inputs) && matches!(phase, Phase::Remember) {
                     return Ok(Some(message.offset));

@@ -3,7 +3,7 @@
 //! A spreadsheet that splits at semicolons or tabs doesn't see the quotes around a cell. Each part of the cell then becomes a
 //! cell or a row of its own. So every such part that starts like a formula gets a leading apostrophe, unless it is numbers.
 
-use fleetline_routes::parse_float;
+use fleetline_values::parse_float;
 
 const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 

@@ -19,7 +19,8 @@ use crate::subject::{Kind, Subject};
 
 /// The parameters of both routes.
 const COMMON: [&str; 8] = ["since", "until", "order", "limit", "continuation", "field", "step", "format"];
-/// A smaller number is a duration without its unit, or a time in seconds. As milliseconds, it would be before 1974.
+/// A number that the parser of times refuses counts as milliseconds from this value on, which is in 1973. A smaller number is
+/// probably a duration without its unit.
 const TIME_MS_MIN: u64 = 100_000_000_000;
 
 /// What a request asks for.
@@ -177,7 +178,7 @@ pub(crate) fn parse_topic(parameters: &Parameters) -> Result<String, RestError> 
 
 fn parse_time(name: &str, text: &str, now_ms: u64) -> Result<u64, RestError> {
     let time_ms = match text.parse::<u64>() {
-        Ok(ms) => (ms == 0 || ms >= TIME_MS_MIN).then_some(ms),
+        Ok(ms) => parse_time_saturating(text).ok().or((ms == 0 || ms >= TIME_MS_MIN).then_some(ms)),
         Err(_) => duration_ms(text)
             .map(|age| now_ms.saturating_sub(age))
             .or_else(|| parse_time_saturating(text).ok()),

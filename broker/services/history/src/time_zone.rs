@@ -1,8 +1,8 @@
 //! [`Calendar`], the time zone of daily steps and of the times in a spreadsheet.
 
 use fleetline_hub::http::rest::RestError;
+use fleetline_routes::parse_time_zone;
 use jiff::Timestamp;
-use jiff::fmt::temporal::DateTimeParser;
 use jiff::tz::TimeZone;
 
 use crate::query::invalid;
@@ -17,7 +17,7 @@ impl Calendar {
     pub(crate) fn new(zone: &str) -> Result<Calendar, RestError> {
         let parsed = match zone {
             "" => Some(TimeZone::UTC),
-            name => DateTimeParser::new().parse_time_zone(name).ok(),
+            name => parse_time_zone(name),
         };
         let expected = "a time zone such as Europe/Berlin, or an offset such as -05:00";
         parsed.map(Calendar).ok_or_else(|| invalid("timeZone", expected, zone))

@@ -1,11 +1,11 @@
-//! Finds the policies, IP rules and CAs whose access an upgrade affects, for `fleetline cluster upgrade`.
+//! Finds the policies, IP rules, CAs and routing endpoints that an upgrade affects, for `fleetline cluster upgrade`.
 //!
 //! An upgraded node reports them as health notices. Before the first node is upgraded, the CLI derives the same notices from the
 //! hub's settings.
 
 use fleetline_client::model::Report;
 use fleetline_client::{Admin, NodeId};
-use fleetline_health::{ACCESS_CONVERTED, Finding, access_converted};
+use fleetline_health::{Finding, SETTING_CONVERTED, setting_converted};
 use fleetline_saved::escape;
 use fleetline_settings::migration;
 
@@ -32,7 +32,7 @@ pub(super) async fn print(context: &ContextArgs, admin: &Admin, upgraded: Option
             }
         }
         Err(error) => progress!(
-            "warning: the access settings were not checked, so read the upgrade steps in the changelog: {}",
+            "warning: the settings were not checked, so read the upgrade steps in the changelog: {}",
             escape::line(&error.to_string())
         ),
     }
@@ -47,7 +47,7 @@ async fn of_node(admin: &Admin, node: NodeId) -> Result<Vec<Finding>, CliError> 
     let (_, report) = admin.report_of(info, Report::Readiness, "readiness").await;
     let Readiness { notices: mut found } =
         serde_json::from_str(&report?).map_err(|error| CliError::Failed(error.to_string()))?;
-    found.retain(|finding| finding.id == ACCESS_CONVERTED);
+    found.retain(|finding| finding.id == SETTING_CONVERTED);
     Ok(found)
 }
 
@@ -59,7 +59,7 @@ async fn of_settings(context: &ContextArgs) -> Result<Vec<Finding>, CliError> {
     for setting in migration::converted_settings().into_iter().filter_map(fleetline_settings::find) {
         let stored = hub_settings::read(&mut rest, setting).await?.value.to_string();
         for notice in migration::notices(setting.name, stored.as_bytes()) {
-            found.push(access_converted(&notice.subject, &notice.entries, notice.text));
+            found.push(setting_converted(&notice.subject, &notice.entries, notice.text));
         }
     }
     Ok(found)

@@ -111,6 +111,9 @@ pub struct SetArgs {
     /// Divide each sender's window by these values, such as `$item.name`.
     #[arg(long, value_name = "VALUES")]
     group_by: Option<String>,
+    /// Let windows follow this time of a reading, such as `$body.time`, or `device` for the message's creation time.
+    #[arg(long, value_name = "TIME")]
+    time: Option<String>,
     /// Turn the route off, so that new messages don't match it. For maintenance, use `fleetline endpoint pause`.
     #[arg(long, conflicts_with = "enabled")]
     disabled: bool,
@@ -212,6 +215,7 @@ impl SetArgs {
             ("select", &self.select),
             ("window", &self.window),
             ("groupBy", &self.group_by),
+            ("time", &self.time),
         ] {
             match given.as_deref() {
                 None => {}

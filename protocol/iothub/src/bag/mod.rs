@@ -18,6 +18,7 @@
 //! Not here: the size of a message, the meaning of a value (dates, ids).
 
 pub mod internal;
+mod kafka_parts;
 mod property;
 
 use std::borrow::Cow;
@@ -25,6 +26,7 @@ use std::borrow::Cow;
 use fleetline_types::percent;
 use thiserror::Error;
 
+pub use self::kafka_parts::KafkaParts;
 pub use self::property::{SystemProperty, is_stamped_name};
 use crate::limits;
 pub use crate::time::format_time;

@@ -46,7 +46,7 @@ pub(super) fn differences(azure: &str) -> Vec<&'static str> {
     let kinds = [
         (
             compares_body(&["<>", "!="], false),
-            "Here, <> and != are false if the field is missing or has another type. In Azure they can be true. \
+            "Here, <> and != are false if the field is missing. In Azure they can be true. \
              To match such messages, write NOT (FIELD = VALUE).",
         ),
         (

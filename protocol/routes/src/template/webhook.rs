@@ -10,7 +10,7 @@ use fleetline_query::{Expression, Row};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::{OutputRow, named, text_of, unreadable};
+use super::{OutputRow, check_conversions, named, text_of, unreadable};
 use crate::budget::within;
 use crate::setting::{Piece, Place, Webhook, has_relative_segment};
 use crate::{InvalidRule, Output};
@@ -51,7 +51,7 @@ impl RequestTemplate {
     /// Fills in the values of an output.
     ///
     /// # Errors
-    /// The body can't be read, a value is missing or doesn't fit its place, or a result is too long.
+    /// The body can't be read, a value is missing, can't be converted or doesn't fit its place, or a result is too long.
     pub fn render(&self, output: &Output) -> Result<RenderedRequest, String> {
         within(output.parse_bytes_max, |budget| self.render_row(&OutputRow::new(output, budget)))
     }
@@ -106,7 +106,7 @@ fn fill(pieces: &[Piece], row: &OutputRow<'_>, bytes_max: usize) -> Result<Strin
 }
 
 /// A value as JSON. A value of the body keeps its text.
-fn json_of<'a>(expression: &Expression, row: &'a dyn Row) -> Option<Cow<'a, str>> {
+fn json_of<'a>(expression: &'a Expression, row: &'a dyn Row) -> Option<Cow<'a, str>> {
     match expression.original(row) {
         Some(original) => Some(Cow::Borrowed(original.as_str())),
         None => Some(Cow::Owned(expression.value(row)?.to_string())),
@@ -114,6 +114,7 @@ fn json_of<'a>(expression: &Expression, row: &'a dyn Row) -> Option<Cow<'a, str>
 }
 
 fn insert(expression: &Expression, place: Place, row: &dyn Row, filled: &mut String) -> Result<(), String> {
+    check_conversions(expression, row)?;
     let text = || {
         let structure = || json_of(expression, row).filter(|json| json.starts_with(['{', '[']));
         let text = text_of(expression, row).or_else(structure);

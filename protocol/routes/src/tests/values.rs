@@ -4,7 +4,7 @@ use fleetline_iothub::bag::SystemProperty;
 use serde_json::json;
 
 use super::{bodies, evaluate, from_device, routes, telemetry};
-use crate::{Output, Template};
+use crate::{Output, RequestTemplate, Scope, Template};
 
 #[test]
 fn a_whole_body_keeps_its_text_or_its_bytes() {
@@ -63,6 +63,93 @@ fn an_unreadable_body_is_no_defect_if_only_the_condition_reads_it() {
     let rules = routes(json!([{ "condition": "NOT is_defined($body.kw)", "select": "$body AS state" }]));
     let (outputs, counts) = evaluate(&rules, &telemetry("ON"));
     assert_eq!((outputs[0].defect.as_deref(), counts[0].1.errors), (None, 1));
+}
+
+#[test]
+fn a_failed_conversion_is_a_defect_that_names_its_field() {
+    for (expression, value, cause) in [
+        ("AS_NUMBER($body.x)", json!("12,5"), "not a number"),
+        ("ROUND(AS_NUMBER($body.x), 1) + 1", json!(""), "not a number"),
+        ("ROUND($body.x)", json!(true), "not a number"),
+        ("$body.x * 2", json!("much"), "not a number"),
+        ("$body.x-1", json!("much"), "not a number"),
+        ("-$body.x", json!([1]), "not a number"),
+        ("FLOOR($body.x)", json!("NaN"), "not a number"),
+        ("1 / $body.x", json!(0), "not a finite number"),
+        ("SQRT($body.x)", json!(-1), "not a finite number"),
+        ("'id-' || $body.x", json!(7), "not a string"),
+        ("SUBSTRING($body.x, 1)", json!(7), "not a string"),
+        ("ARRAY_LENGTH($body.x)", json!("[]"), "not an array"),
+        ("FROM_BASE64($body.x)", json!("?"), "not Base64"),
+        ("HEX_TO_NUMBER($body.x)", json!("xy"), "not a hexadecimal number"),
+        ("TO_UTC($body.x, 'Europe/London')", json!("01/07/2026 12:00:00"), "date is ambiguous"),
+        ("TO_UTC($body.x, 'Europe/Berlin')", json!("2026-03-29 02:30"), "skips this local time"),
+        ("TO_UTC('2026-07-01', $body.x)", json!(null), "is missing"),
+        ("TO_UNIXTIME($body.x)", json!("Wed, 01 Jul 2026 12:00:00 CEST"), "name of its time zone"),
+        ("FORMAT_TIME($body.x, '%F')", json!(86400), "not a Unix time"),
+        ("FROM_UNIXTIME($body.x)", json!(20_260_701), "not a Unix time"),
+        ("FROM_UNIXTIME($body.x, 's')", json!(1_782_864_000_000_u64), "outside the years"),
+        ("AS_NUMBER($body.x) > 30", json!("31,5"), "not a number"),
+        ("CASE WHEN AS_NUMBER($body.x) > 30 THEN 'hot' ELSE $body.other END", json!("31,5"), "not a number"),
+        ("COALESCE(AS_NUMBER($body.x), $body.missing)", json!("12,5"), "not a number"),
+        ("$body.missing ?? AS_NUMBER($body.x)", json!("12,5"), "not a number"),
+    ] {
+        let rules = routes(json!([{ "select": format!("$body.other, {expression} AS v") }]));
+        let (outputs, counts) = evaluate(&rules, &telemetry(&json!({ "x": value, "other": 1 }).to_string()));
+        let defect = outputs[0].defect.as_deref().unwrap_or_default();
+        assert!(
+            defect.contains("can't compute v from $body.x: ") && defect.contains(cause),
+            "{expression}: {defect}"
+        );
+        assert_eq!((outputs.len(), counts[0].1.errors), (1, 1), "{expression}");
+    }
+}
+
+#[test]
+fn a_missing_value_and_a_handled_failure_are_no_defects() {
+    for (expression, expected) in [
+        ("ROUND($body.none) + $body.missing", "{}"),
+        ("TO_UTC($body.missing, $body.missing)", "{}"),
+        ("UPPER($body.none) || 'a'", "{}"),
+        ("AS_NUMBER($body.x) ?? null", r#"{"v":null}"#),
+        ("COALESCE(AS_NUMBER($body.x), $body.x)", r#"{"v":"off"}"#),
+        ("CASE WHEN IS_NUMBER(AS_NUMBER($body.x)) THEN $body.x * 2 ELSE 0 END", r#"{"v":0}"#),
+        ("IS_NUMBER($body.x) AND $body.x * 2 > 1", r#"{"v":false}"#),
+        ("$body.x-1", r#"{"v":1.10}"#),
+    ] {
+        let rules = routes(json!([{ "select": format!("{expression} AS v") }]));
+        let (outputs, counts) = evaluate(&rules, &telemetry(r#"{"x":"off","x-1":1.10,"none":null}"#));
+        assert_eq!((&outputs[0].defect, counts[0].1.errors), (&None, 0), "{expression}");
+        assert_eq!(outputs[0].body(), expected, "{expression}");
+    }
+}
+
+#[test]
+fn a_failed_conversion_affects_only_its_item() {
+    let rules = routes(json!([{ "each": "$body.list", "select": "ROUND($item) AS v" }]));
+    let message = telemetry(r#"{"list":[1.2,"off","3.5"]}"#);
+    let outputs = evaluate(&rules, &message).0;
+    let defects: Vec<_> = outputs.iter().map(|output| (output.scope, output.defect.is_some())).collect();
+    assert_eq!(defects, [(Scope::Element(0), false), (Scope::Element(1), true), (Scope::Element(2), false)]);
+    assert_eq!(
+        (outputs[1].stored_body(), outputs[2].body()),
+        (message.record.body.clone(), &r#"{"v":4}"#.into())
+    );
+
+    let large = json!({ "list": vec!["off"; 100], "padding": "x".repeat(100_000) }).to_string();
+    let outputs = evaluate(&rules, &telemetry(&large)).0;
+    assert_eq!((outputs.len(), outputs[0].scope, outputs[0].defect.is_some()), (1, Scope::Route, true));
+}
+
+#[test]
+fn a_template_refuses_a_failed_conversion() {
+    let output = Output::new(telemetry(r#"{"x":"12,5"}"#));
+    let webhook = serde_json::from_value(json!({ "body": r#"{"v":${AS_NUMBER($body.x)}}"# })).unwrap();
+    let of_request = RequestTemplate::of(&webhook).unwrap().unwrap().render(&output).unwrap_err();
+    let of_topic = Template::parse("t/${$body.x * 2 > 1}").unwrap().render(&output).unwrap_err();
+    for error in [of_request, of_topic] {
+        assert!(error.starts_with("the template can't convert $body.x: "), "{error}");
+    }
 }
 
 #[test]

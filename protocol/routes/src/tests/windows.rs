@@ -9,7 +9,7 @@ fn aggregate(mut route: Value, bodies: &[&str]) -> (Vec<Output>, u64) {
     let (rules, inputs) = (routes(json!([route])), Inputs::default());
     let numbered = |(at, body): (usize, &&str)| Message { offset: Offset(at as u64), ..telemetry(body) };
     let messages: Vec<Message> = bodies.iter().enumerate().map(numbered).collect();
-    let mut aggregation = Aggregation::new(usize::MAX);
+    let mut aggregation = Aggregation::new(Window::at(messages[0].enqueued, 10_000), usize::MAX);
     for message in &messages {
         aggregation.add(&rules, message, inputs, true);
     }
@@ -23,16 +23,78 @@ fn aggregate(mut route: Value, bodies: &[&str]) -> (Vec<Output>, u64) {
 }
 
 fn texts(outputs: &[Output]) -> Vec<&str> {
-    outputs.iter().map(|output| std::str::from_utf8(output.body()).unwrap()).collect()
+    let results = outputs.iter().filter(|output| output.defect.is_none());
+    results.map(|output| std::str::from_utf8(output.body()).unwrap()).collect()
+}
+
+/// The offset and the reason of each dead letter.
+fn defects(outputs: &[Output]) -> Vec<(u64, &str)> {
+    outputs.iter().filter_map(|output| Some((output.message.offset.0, output.defect.as_deref()?))).collect()
 }
 
 #[test]
-fn a_number_in_a_text_counts_and_any_other_value_is_an_error() {
+fn a_number_in_a_text_counts_and_any_other_value_is_a_dead_letter() {
     let bodies =
         [r#"{"t":"21.5"}"#, r#"{"t":20.5}"#, r#"{"t":null}"#, "{}", r#"{"t":"n/a"}"#, r#"{"t":[1]}"#];
     let (outputs, errors) =
         aggregate(json!({ "select": "AVG($body.t) AS mean, MAX($body.t) AS high" }), &bodies);
     assert_eq!((texts(&outputs), errors), (vec![r#"{"mean":21,"high":21.5}"#], 2));
+    let defects = defects(&outputs);
+    assert!(
+        matches!(defects[..], [(4, text), (5, _)] if text.contains("$body.t") && text.contains("n/a")),
+        "{defects:?}"
+    );
+}
+
+#[test]
+fn items_with_wrong_values_make_one_dead_letter_and_the_other_items_count() {
+    let route = json!({ "each": "$body", "select": "SUM($item) AS sum" });
+    let (outputs, _) = aggregate(route, &[r#"["12,5",1,"x",2]"#, "[4]"]);
+    assert_eq!(
+        (texts(&outputs), defects(&outputs).len(), outputs[0].scope),
+        (vec![r#"{"sum":7}"#], 1, Scope::Element(0))
+    );
+}
+
+#[test]
+fn a_selected_name_never_labels_the_values_of_another_sensor() {
+    let of_items = json!({ "each": "$body", "select": "$item.name AS metric, $enqueuedTime > '' AS a, AVG($item.v) AS v" });
+    let (outputs, _) = aggregate(
+        of_items,
+        &[r#"[{"name":"C","v":20},{"name":"hPa","v":1000}]"#, r#"[{"name":"C","v":22}]"#],
+    );
+    assert_eq!(
+        texts(&outputs),
+        [r#"{"metric":"C","a":true,"v":21}"#, r#"{"metric":"hPa","a":true,"v":1000}"#]
+    );
+
+    let bodies = [r#"{"id":"a","v":1}"#, r#"{"id":"b","v":2}"#, r#"{"id":"a","v":4}"#];
+    let select = "SUM($body.v) AS v, UPPER($body.id) AS id";
+    assert_eq!(
+        texts(&aggregate(json!({ "select": select }), &bodies).0),
+        [r#"{"v":5,"id":"A"}"#, r#"{"v":2,"id":"B"}"#]
+    );
+    let explicit = json!({ "select": select, "groupBy": "$connectionDeviceId" });
+    assert_eq!(texts(&aggregate(explicit, &bodies).0), [r#"{"v":7,"id":"A"}"#]);
+}
+
+#[test]
+fn windows_can_follow_the_time_of_each_item() {
+    let route =
+        json!({ "each": "$body", "time": "$item.at", "select": "$windowStart AS start, SUM($item.v) AS v" });
+    let bodies = [
+        r#"[{"at":"2023-05-01T10:00:09Z","v":1},{"at":"2023-05-01T10:00:10Z","v":2},{"v":4}]"#,
+        r#"[{"at":"2023-05-01T12:00:00+02:00","v":8},{"at":"05/01/2023","v":16}]"#,
+    ];
+    let (outputs, _) = aggregate(route, &bodies);
+    let expected =
+        [r#"{"start":"2023-05-01T10:00:00.000Z","v":9}"#, r#"{"start":"2023-05-01T10:00:10.000Z","v":2}"#];
+    assert_eq!(texts(&outputs), expected);
+    let defects = defects(&outputs);
+    assert!(
+        defects.len() == 2 && defects.iter().all(|(_, reason)| reason.contains("$item.at")),
+        "{defects:?}"
+    );
 }
 
 #[test]

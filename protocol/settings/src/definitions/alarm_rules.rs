@@ -40,6 +40,7 @@ pub const ALARM_RULES: Setting<BTreeMap<String, AlarmRule>> = Setting::new(
   "hot": { "when": "$body.temp > 80", "for": 300, "clear": "$body.temp < 75", "clearFor": 60, "severity": "critical" }
 }"#,
 )
+.needs_level(super::date_orders::DATE_ORDERS)
 .with_check(check_kinds);
 
 setting_struct! {

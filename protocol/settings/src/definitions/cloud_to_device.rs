@@ -23,7 +23,7 @@ setting_struct! {
     pub struct CloudToDevice {
         /// The lifetime of a message whose sender gives no expiry time. It must not be set above the maximum.
         pub default_ttl_seconds: u64 = 60 * 60 => LIFETIME,
-        /// The longest lifetime. A longer lifetime is shortened to it, including the default.
+        /// The longest lifetime. A message that asks for more is refused.
         pub max_ttl_seconds: u64 = DEFAULT_MAX_SECS => LIFETIME,
     }
 }

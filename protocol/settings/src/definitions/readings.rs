@@ -4,10 +4,6 @@ use fleetline_query::{Expression, InvalidQuery};
 
 use super::routing::{Decode, InvalidField, ParsedRoute, Route, Source};
 
-/// The value of `time` that stands for the creation time of a message, as Azure's SDKs and IoT Central set it.
-pub const DEVICE_TIME: &str = "device";
-const CREATION_TIME: &str = "$creation-time-utc ?? iothub-creation-time-utc";
-
 /// A blank text is an option that isn't set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MappingOptions {
@@ -19,7 +15,7 @@ pub struct MappingOptions {
     pub each: String,
     /// An expression whose value names the sensor of a reading.
     pub series: String,
-    /// An expression for the time of a reading, or [`DEVICE_TIME`].
+    /// An expression for the time of a reading, or [`DEVICE_TIME`](super::routing::DEVICE_TIME).
     pub time: String,
 }
 
@@ -56,13 +52,11 @@ impl ParsedMapping {
     /// # Errors
     /// For the first invalid option.
     pub fn new(options: &MappingOptions) -> Result<ParsedMapping, InvalidField> {
-        let parse =
-            |field, text| options.parse_expression(text).map_err(|error| InvalidField { field, error });
-        let is_device_time = options.time.trim().eq_ignore_ascii_case(DEVICE_TIME);
-        Ok(ParsedMapping {
-            each: ParsedRoute::new(&options.route())?.each,
-            series: parse("series", &options.series)?,
-            time: parse("time", if is_device_time { CREATION_TIME } else { &options.time })?,
-        })
+        let ParsedRoute { each, time, .. } =
+            ParsedRoute::new(&Route { time: options.time.clone(), ..options.route() })?;
+        let series = options
+            .parse_expression(&options.series)
+            .map_err(|error| InvalidField { field: "series", error })?;
+        Ok(ParsedMapping { each, series, time })
     }
 }

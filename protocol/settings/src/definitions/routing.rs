@@ -6,6 +6,7 @@
 mod endpoints;
 mod expressions;
 mod host;
+mod options;
 mod postgres_url;
 #[cfg(test)]
 mod tests;
@@ -20,10 +21,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use endpoints::{
-    ColumnType, DataRules, Encoding, Endpoint, EndpointKind, Files, Influxdb, Kafka, OnConflict, Postgres,
-    SaslMechanism, StreamTarget, TimeRules, TopicTarget, VERSION_COLUMN, Webhook, WebhookFormat, signing_key,
+    ColumnType, DateOrder, Encoding, Endpoint, EndpointKind, Files, Influxdb, Kafka, OnConflict, Postgres,
+    SaslMechanism, StreamTarget, TopicTarget, VERSION_COLUMN, Webhook, WebhookFormat, signing_key,
 };
-pub use expressions::{EnrichmentValue, InvalidField, ParsedRoute, parse_template};
+pub use expressions::{DEVICE_TIME, EnrichmentValue, InvalidField, ParsedRoute, parse_template};
+pub(crate) use options::is_default_option;
+pub use options::{SERVER_ZONE, option_default};
 pub use postgres_url::{PostgresAddress, PostgresTls};
 pub(super) use validation::{authority, header_name, header_value, http_url};
 pub use webhook_templates::{Piece, Place, has_relative_segment};
@@ -33,17 +36,13 @@ use crate::{Schema, Setting, checks, one_of, setting_enum, setting_struct};
 /// The name of the built-in endpoint, and of the named stream behind it.
 pub const BUILT_IN: &str = "events";
 
-/// The JSON name of [`Endpoint::data_rules`].
-const DATA_RULES: &str = "dataRules";
-/// The JSON name of the [`TimeRules`] of an endpoint.
-const TIME_RULES: &str = "timeRules";
-
 /// A new endpoint starts this long before its creation, which covers differences between the clocks of nodes.
 const START_MARGIN_MS: u64 = 5_000;
 
 /// Routes, endpoints and enrichments.
 pub const ROUTING: Setting<Routing> =
     Setting::new("routing", "message routes, their endpoints and enrichments", Routing::SCHEMA)
+        .needs_level(super::date_orders::DATE_ORDERS)
         .with_remarks(
             "A changed route applies to new messages. Waiting messages keep the routes of their time.",
         )
@@ -62,6 +61,7 @@ pub const ROUTING: Setting<Routing> =
 }"#,
         )
         .with_check(validation::check)
+        .needs_level(windows::DEVICE_TIME_LEVEL)
         .on_write(update_built_in_endpoint);
 
 setting_struct! {
@@ -85,11 +85,6 @@ impl Routing {
     pub fn topic_filters(&self) -> impl Iterator<Item = &str> {
         let routes = self.routes.iter().filter(|route| route.is_enabled && route.source == Source::Topics);
         routes.map(|route| route.filter.as_str())
-    }
-
-    /// The data rules of the endpoint with this name.
-    pub fn data_rules(&self, endpoint: &str) -> DataRules {
-        self.endpoints.get(endpoint).map(|found| found.data_rules).unwrap_or_default()
     }
 }
 
@@ -139,6 +134,9 @@ setting_struct! {
         /// Values such as `$item.name`, separated by commas. A window then has one output for each sender and combination of values.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub group_by: String => Schema::text(checks::any),
+        /// The time of a reading, such as `$body.time`, or `device` for its creation time. Windows then follow that time.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub time: String => Schema::text(checks::any),
         /// The endpoints that get the messages.
         pub endpoint_names: Vec<String> => Schema::list(&Schema::text(checks::name), 64).required(),
         /// Whether the route is used.
@@ -214,7 +212,7 @@ fn update_built_in_endpoint(routing: &mut Value, _current: &Value) {
 }
 
 /// Sets `generation` and `startMs` of every endpoint in a value that is about to be stored. An endpoint that `current`
-/// has keeps both, whatever the user wrote. It also keeps `paused`, `dataRules` and `timeRules`, unless the user wrote them.
+/// has keeps both, whatever the user wrote. It also keeps `paused` and options such as `timeZone`, unless the user wrote them.
 pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
     let Some(endpoints) = routing.get_mut("endpoints").and_then(Value::as_object_mut) else { return };
     for (name, endpoint) in endpoints {
@@ -234,13 +232,7 @@ pub fn stamp(routing: &mut Value, current: &Value, now_ms: u64) {
         if paused.unwrap_or(current["endpoints"][name]["paused"] == true) {
             endpoint.insert("paused".to_owned(), true.into());
         }
-        if let Some(kept) = current["endpoints"][name].get(DATA_RULES) {
-            endpoint.entry(DATA_RULES).or_insert_with(|| kept.clone());
-        }
-        let known = &current["endpoints"][name];
-        if let Some(kept) = known.get(TIME_RULES).filter(|_| endpoint.get("kind") == known.get("kind")) {
-            endpoint.entry(TIME_RULES).or_insert_with(|| kept.clone());
-        }
+        options::keep_omitted(endpoint, &current["endpoints"][name]);
         endpoint.insert("generation".to_owned(), generation.into());
         endpoint.insert("startMs".to_owned(), start_ms.into());
     }

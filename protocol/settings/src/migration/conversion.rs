@@ -74,7 +74,7 @@ fn conversions(setting: &str) -> impl DoubleEndedIterator<Item = &'static Conver
 }
 
 /// The setting with this name, if it has conversions.
-pub(super) fn converted_setting(name: &str) -> Option<&'static Setting> {
+fn converted_setting(name: &str) -> Option<&'static Setting> {
     conversions(name).next().and_then(|_| crate::find(name))
 }
 
@@ -135,16 +135,16 @@ impl Stored {
     }
 }
 
-/// The stored bytes of the setting with this name, in today's form. Bytes that can't be parsed stay as they are.
-pub fn current<'a>(name: &str, stored: &'a [u8]) -> Cow<'a, [u8]> {
+/// See [`super::current`].
+pub(super) fn current<'a>(name: &str, stored: &'a [u8]) -> Cow<'a, [u8]> {
     match converted_setting(name).and_then(|setting| Stored::read(setting, stored)) {
         Some(read) => Cow::Owned(read.value.to_string().into_bytes()),
         None => Cow::Borrowed(stored),
     }
 }
 
-/// The bytes that [`current`] reads as exactly this value. Nodes of 0.5.0 can't read them, so a hub stores [`to_store`] instead.
-pub fn todays_form(name: &str, value: &Value) -> Vec<u8> {
+/// See [`super::todays_form`].
+pub(super) fn todays_form(name: &str, value: &Value) -> Vec<u8> {
     with_marks(name, value.clone(), &Marks::default())
 }
 
@@ -155,11 +155,13 @@ fn with_marks(name: &str, mut value: Value, marks: &Marks) -> Vec<u8> {
     value.to_string().into_bytes()
 }
 
-/// The bytes with which a hub at `level` replaces the bytes `stored`. `value` comes from [`Setting::to_stored`].
-///
-/// # Errors
-/// If nodes of 0.5.0 may still read the setting, and would give the value another meaning.
-pub fn to_store(name: &str, value: &Value, stored: &[u8], level: u32) -> Result<Vec<u8>, LevelRequirement> {
+/// See [`super::to_store`].
+pub(super) fn to_store(
+    name: &str,
+    value: &Value,
+    stored: &[u8],
+    level: u32,
+) -> Result<Vec<u8>, LevelRequirement> {
     let Some(setting) = converted_setting(name) else { return Ok(value.to_string().into_bytes()) };
     let old = Stored::normalized(setting, stored);
     let (mut new, mut marks) = (value.clone(), Marks::default());
@@ -244,13 +246,8 @@ pub struct Notice {
     pub text: &'static str,
 }
 
-/// The names of the settings that have conversions.
-pub fn converted_settings() -> BTreeSet<&'static str> {
-    CONVERSIONS.iter().map(|conversion| conversion.setting).collect()
-}
-
-/// The notices about the stored bytes of the setting with this name.
-pub fn notices(name: &str, stored: &[u8]) -> Vec<Notice> {
+/// See [`super::notices`].
+pub(super) fn notices(name: &str, stored: &[u8]) -> Vec<Notice> {
     let read = converted_setting(name).and_then(|setting| Stored::read(setting, stored));
     let marks = read.unwrap_or_default().marks;
     let notice = |conversion: &Conversion| {

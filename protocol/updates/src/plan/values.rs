@@ -187,7 +187,7 @@ impl TryFrom<String> for Rate {
             "h" => Some(3600.0),
             _ => None,
         };
-        let count = count.trim().parse::<f64>().ok().filter(|count| count.is_finite() && *count > 0.0);
+        let count = fleetline_values::parse_float(count).filter(|count| *count > 0.0);
         match count.zip(seconds) {
             Some((count, seconds)) => Ok(Rate { per_second: count / seconds, text }),
             None => Err(format!("{text:?} is not a rate, such as 500/s, 2000/min or 100/h")),

@@ -10,7 +10,7 @@ use fleetline_hub::confirmed::Confirmed;
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::limits::SAS_CLOCK_SKEW_SECS;
 use fleetline_types::percent;
-use fleetline_values::parse_time;
+use fleetline_values::parse_dotnet_time;
 use ring::hmac;
 
 /// Authenticates a token for the stream with this name.
@@ -64,7 +64,7 @@ fn covers(settings: &HubSettings, resource: &str, stream: &str) -> bool {
 /// Reads an expiry as seconds since 1970. Python writes ISO 8601, and the other SDKs write `6/15/2027 6:20:15 PM`.
 /// Both forms may end with an offset from UTC.
 fn expiry_secs(text: &str) -> Option<u64> {
-    Some(parse_time(text).ok()? / 1000)
+    Some(parse_dotnet_time(text).ok()? / 1000)
 }
 
 #[cfg(test)]
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn expiries_of_all_sdks() {
-        let expected = parse_time("2027-06-05T18:20:05Z").ok().map(|ms| ms / 1000);
+        let expected = parse_dotnet_time("2027-06-05T18:20:05Z").ok().map(|ms| ms / 1000);
         for text in [
             "6/5/2027 6:20:05 PM",
             "6/5/2027 6:20:5 PM",

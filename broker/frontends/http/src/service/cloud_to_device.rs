@@ -10,7 +10,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::C2D_MESSAGE_BYTES_MAX;
 use fleetline_iothub::model::PurgeMessageQueueResult;
 use fleetline_iothub::time::format_time;
-use fleetline_values::parse_time;
+use fleetline_values::parse_dotnet_time;
 use http::StatusCode;
 
 use crate::call::Call;
@@ -56,7 +56,7 @@ fn command(message: Message, new_id: String) -> Result<CommandRow, RestError> {
         .ok_or_else(|| RestError::invalid("iothub-ack must be none, positive, negative or full"))?;
     let expires_ms = match value(SystemProperty::Expiry) {
         "" => 0,
-        text => parse_time(text).map_err(|error| {
+        text => parse_dotnet_time(text).map_err(|error| {
             RestError::coded(ErrorCode::InvalidMessageExpiryTime, format!("iothub-expiry: {error}"))
         })?,
     };
@@ -72,7 +72,7 @@ fn command(message: Message, new_id: String) -> Result<CommandRow, RestError> {
             // The .NET device SDK accepts only this format, and closes the connection on any other.
             SystemProperty::CreationTime => {
                 let invalid = |error| RestError::invalid(format!("the creation time: {error}"));
-                format_time(parse_time(value).map_err(invalid)?)
+                format_time(parse_dotnet_time(value).map_err(invalid)?)
             }
             _ => value.clone(),
         };

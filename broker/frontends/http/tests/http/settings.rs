@@ -116,20 +116,21 @@ async fn a_node_that_is_behind_does_not_create_an_endpoint_again() {
 }
 
 #[tokio::test]
-async fn data_rules_change_only_on_request() {
+async fn an_option_of_an_endpoint_changes_only_on_request() {
     let world = World::new();
     let path = "/hub/settings/routing";
     for (given, status, stored) in [
         (None, 204, None),
-        (Some("lenient"), 204, Some("lenient")),
-        (None, 204, Some("lenient")),
-        (Some("loose"), 400, Some("lenient")),
-        (Some("strict"), 204, Some("strict")),
+        (Some("dayFirst"), 204, Some("dayFirst")),
+        (None, 204, Some("dayFirst")),
+        (Some("loose"), 400, Some("dayFirst")),
+        (Some("unknown"), 204, None),
     ] {
-        let routing = json!({"endpoints": {"e": {"kind": "stream", "stream": "s", "dataRules": given}}});
+        let routing =
+            json!({"endpoints": {"e": {"kind": "influxdb", "url": "http://db/write", "dateOrder": given}}});
         let reply = world.owner("PUT", path, &["If-Match: *"], &routing.to_string()).await;
         let found = world.owner("GET", path, &[], "").await.json();
-        let found = (reply.status, found["endpoints"]["e"]["dataRules"].as_str());
+        let found = (reply.status, found["endpoints"]["e"]["dateOrder"].as_str());
         assert_eq!(found, (status, stored), "{given:?}");
     }
 }

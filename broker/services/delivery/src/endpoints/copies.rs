@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! 1. All batches are built before the first batch is stored. So nothing is stored after an output that is refused.
-//! 2. A message is copied at most [`HOPS_MAX`] times in a row, which ends loops between routes.
+//! 2. A message is copied at most [`HOPS_MAX`] times in a row, which ends loops between routes. The next copy is refused.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,6 @@ use fleetline_batch::{BatchBuilder, Compression, Producer, PushError, RecordView
 use fleetline_devices::{Condition, GuardedAppend, Request};
 use fleetline_hub::devices::hub::answered;
 use fleetline_hub::grid::guid_of;
-use fleetline_hub::log_limit::LogLimit;
 use fleetline_iothub::bag::internal::HOPS;
 use fleetline_routes::setting::ROUTING;
 use fleetline_routes::{Output, Position};
@@ -139,8 +138,12 @@ impl Copies<'_> {
             }
             let hops = hops_of(&output.message.record);
             if hops >= HOPS_MAX {
-                self.note_loop(output);
-                continue;
+                let endpoint = self.context.name.to_string();
+                metrics::counter!("fleetline_routing_loops_total", "endpoint" => endpoint).increment(1);
+                let reason = format!(
+                    "routes have already copied this message {HOPS_MAX} times, which is the limit: look for a loop"
+                );
+                return Err(Failure::refused_at(at, reason));
             }
             let mut pushed = (self.push)(&mut builder, at, &[hops + 1]);
             if pushed == Err(PushError::Full) {
@@ -156,21 +159,6 @@ impl Copies<'_> {
         }
         batches.extend(finish(&mut builder, &copied));
         Ok(Pending { partition, version, batches })
-    }
-
-    fn note_loop(&self, output: &Output) {
-        static LOG: LogLimit = LogLimit::new();
-        let endpoint = &*self.context.name;
-        metrics::counter!("fleetline_routing_loops_total", "endpoint" => endpoint.to_owned()).increment(1);
-        if let Some(suppressed) = LOG.allow(endpoint) {
-            let route = &*output.route;
-            tracing::warn!(
-                endpoint,
-                route,
-                suppressed,
-                "dropped a message that routes have already copied three times"
-            );
-        }
     }
 
     async fn append(&self, pending: Pending) -> Result<(), Failure> {

@@ -2,6 +2,7 @@
 //!
 //! Delivery is at least once. An output always makes the same point, so a repeated point overwrites itself.
 
+mod field_types;
 mod line;
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,7 @@ use fleetline_routes::setting::Influxdb;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response};
 
-use self::line::{LineFormat, MEMORY_DIVISOR};
+use self::line::{LineFormat, Lines, MEMORY_DIVISOR};
 use crate::destination::{Batch, Context, Destination, Failure, Limits, Unfit};
 use crate::failure::retry_after;
 use crate::records::SMALL_BODY_BYTES_MAX;
@@ -57,17 +58,19 @@ impl InfluxWriter {
             client,
             url: Url::parse(&setting.url).map_err(|error| format!("url: {error}"))?,
             authorization: authorization(setting)?,
-            format: LineFormat::new(setting, context.data_rules)?,
+            format: LineFormat::new(setting)?,
         })
     }
 
-    async fn post(&self, lines: String) -> Result<(), Failure> {
+    async fn post(&self, lines: Lines) -> Result<(), Failure> {
         let mut request = Request::post(self.url.as_str()).header(CONTENT_TYPE, "text/plain; charset=utf-8");
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.clone());
         }
-        let request = request.body(Bytes::from(lines)).map_err(Failure::endpoint)?;
-        outcome(&self.client.send(request, Scope::Standard).await?)
+        let request = request.body(Bytes::from(lines.text)).map_err(Failure::endpoint)?;
+        outcome(&self.client.send(request, Scope::Standard).await?)?;
+        self.format.types.accept(&lines.fields);
+        Ok(())
     }
 }
 
@@ -88,7 +91,7 @@ impl Destination for InfluxWriter {
 
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
         let bodies = self.devices.memory_pool().account(Purpose::RouteBodies);
-        let mut lines = String::new();
+        let mut lines = Lines::default();
         for (index, output) in batch.outputs.iter().enumerate() {
             crate::threads::yield_before_template(output).await;
             // Waiting here needs no thread, unlike waiting within `write`.
@@ -97,7 +100,8 @@ impl Destination for InfluxWriter {
             self.format.write(output, &mut lines).map_err(|reason| Failure::refused_at(index, reason))?;
             drop(turn);
             // Lines can be much larger than their messages, so a batch can need several requests.
-            if index + 1 == batch.outputs.len() || lines.len() > output.parse_bytes_max / MEMORY_DIVISOR {
+            if index + 1 == batch.outputs.len() || lines.text.len() > output.parse_bytes_max / MEMORY_DIVISOR
+            {
                 self.post(std::mem::take(&mut lines)).await?;
             }
         }

@@ -3,7 +3,6 @@
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_routes::Output;
-use fleetline_routes::setting::DataRules;
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 
@@ -27,9 +26,9 @@ impl<'a> Body<'a> {
         output.json_body().map_or_else(|| Body::Base64(&output.body()[..]), Body::Json)
     }
 
-    /// The mark that tells an encoded body from a JSON string. Store it next to the body. Lenient rules have no mark.
-    pub(super) fn encoding(&self, data_rules: DataRules) -> Option<&'static str> {
-        (matches!(self, Body::Base64(_)) && data_rules.is_strict()).then_some("base64")
+    /// The mark that tells an encoded body from a JSON string. Store it next to the body.
+    pub(super) fn encoding(&self) -> Option<&'static str> {
+        matches!(self, Body::Base64(_)).then_some("base64")
     }
 }
 

@@ -17,13 +17,14 @@ mod defaults;
 mod rows;
 #[cfg(test)]
 mod tests;
+pub(super) mod times;
 pub(super) mod upsert;
 
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_hub::grid::guid_of;
-use fleetline_routes::setting::{OnConflict, Postgres, TimeRules};
+use fleetline_routes::setting::{OnConflict, Postgres};
 use fleetline_routes::{Output, Position};
 use fleetline_types::{PartitionId, Term};
 use parking_lot::Mutex;
@@ -34,6 +35,7 @@ use tokio_postgres::types::{ToSql, Type};
 use self::columns::Columns;
 use self::connection::{Connection, Connector};
 use self::defaults::Defaults;
+use self::times::Times;
 use self::upsert::Upsert;
 use crate::destination::{Batch, Context, Destination, Failure, Limits};
 use crate::parked::sender_of;
@@ -88,7 +90,7 @@ pub(super) struct PostgresTable {
     positions: String,
     on_conflict: &'static str,
     upsert: Option<Upsert>,
-    time_rules: TimeRules,
+    times: Times,
     /// [`Limits::in_flight`] limits their number.
     idle: Mutex<Vec<Connection>>,
 }
@@ -109,7 +111,7 @@ impl PostgresTable {
                 OnConflict::Ignore => " ON CONFLICT DO NOTHING",
             },
             upsert: Upsert::of(setting),
-            time_rules: setting.time_rules,
+            times: Times::of(setting)?,
             idle: Mutex::default(),
         })
     }
@@ -190,7 +192,7 @@ impl PostgresTable {
 
     /// Returns how many of the outputs have changed no row.
     async fn insert_from(&self, client: &Client, outputs: &[Output], first: usize) -> Result<u64, Failure> {
-        let mut columns = Columns::new(self.context.data_rules, self.time_rules);
+        let mut columns = Columns::new(self.times.clone());
         if outputs[first..].iter().any(|output| output.selected.is_some()) {
             columns.read(client, &self.table).await.map_err(failed)?;
         }

@@ -5,13 +5,14 @@ use fleetline_routes::{JsonText, Output, RequestTemplate};
 use serde_json::{Value, json};
 
 use super::files::typed_value::check_types;
+use super::postgres::times::Times;
 use super::postgres::upsert::Upsert;
 
 /// The part of an endpoint's setting that reshapes or refuses outputs.
 pub(crate) enum Preview {
     Unchanged,
     Webhook(RequestTemplate),
-    Upsert(Upsert),
+    Upsert(Upsert, Times),
     Parquet(Box<Files>),
 }
 
@@ -22,7 +23,10 @@ impl Preview {
                 let template = RequestTemplate::of(webhook).map_err(|error| error.to_string())?;
                 template.map_or(Preview::Unchanged, Preview::Webhook)
             }
-            EndpointKind::Postgres(table) => Upsert::of(table).map_or(Preview::Unchanged, Preview::Upsert),
+            EndpointKind::Postgres(table) => match Upsert::of(table) {
+                Some(upsert) => Preview::Upsert(upsert, Times::of(table)?),
+                None => Preview::Unchanged,
+            },
             EndpointKind::Files(files) => Preview::Parquet(Box::new(files.clone())),
             _ => Preview::Unchanged,
         })
@@ -35,8 +39,9 @@ impl Preview {
         }
         match self {
             Preview::Unchanged => Ok(None),
-            Preview::Upsert(upsert) => {
-                upsert.check_key(output.selected.as_ref().and_then(JsonText::parse).as_ref()).map(|()| None)
+            Preview::Upsert(upsert, times) => {
+                let selected = output.selected.as_ref().and_then(JsonText::parse);
+                upsert.check_row(selected.as_ref(), times, output).map(|()| None)
             }
             Preview::Parquet(files) => check_types(files, output).map(|()| None),
             Preview::Webhook(template) => {

@@ -3,7 +3,6 @@
 //! The source partition with the index i writes to the stream's partition i mod n, so the order of each sender is kept. With
 //! `kafkaPartitioner`, a message's key selects the partition instead. A copy keeps the stamps that identify its sender.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
@@ -14,7 +13,7 @@ use fleetline_hub::named_streams::{
     self, BUILT_IN_STREAM, ChangeError, NamedStream, STREAM_PARTITIONS_MAX, StreamError, StreamRetention,
 };
 use fleetline_iothub::bag::SystemProperty;
-use fleetline_iothub::bag::internal::{HOPS, KAFKA_KEY, KAFKA_NULLS, MQTT_OPTIONS};
+use fleetline_iothub::bag::internal::{HOPS, KAFKA_HEADER_REST, KAFKA_NULLS, MQTT_OPTIONS};
 use fleetline_kafka::partition_for_key;
 use fleetline_routes::setting::StreamTarget;
 use fleetline_routes::{Origin, Output};
@@ -111,12 +110,7 @@ fn key_of(output: &Output) -> &[u8] {
 
 /// The partition that Kafka's Java producer would select for an output's copy, if the copy has a key.
 fn kafka_partition(output: &Output, partitions: u32) -> Option<u32> {
-    let mut key = Cow::Borrowed(key_of(output));
-    if key.is_empty() {
-        for (_, part) in output.message.record.system_slices().filter(|(number, _)| *number == KAFKA_KEY) {
-            key.to_mut().extend_from_slice(part);
-        }
-    }
+    let key = output.message.kafka_parts().key(key_of(output))?;
     (!key.is_empty()).then(|| partition_for_key(&key, partitions as usize) as u32)
 }
 
@@ -130,20 +124,23 @@ fn from_mqtt((number, value): (u8, &[u8])) -> Option<(u8, &[u8])> {
     std::str::from_utf8(value).is_ok().then_some((property.number(), value))
 }
 
-/// Whether a system property describes a part of the message that the route has changed.
+/// Whether a system property describes a part of the message that the route can have changed.
 fn is_outdated(number: u8, output: &Output) -> bool {
     match SystemProperty::from_number(number) {
         Some(SystemProperty::ContentType | SystemProperty::ContentEncoding) => output.selected.is_some(),
         // AMQP readers would get the original properties instead of the record's.
         Some(SystemProperty::Original) => output.selected.is_some() || !output.enrichments.is_empty(),
         Some(_) => false,
-        None => number == HOPS || (number == KAFKA_NULLS && output.selected.is_some()),
+        None => matches!(number, HOPS | KAFKA_HEADER_REST | KAFKA_NULLS),
     }
 }
 
 /// The copy of an MQTT message has all that routes can read of the original.
 fn push_copy(builder: &mut BatchBuilder, output: &Output, hops: &[u8]) -> Result<(), PushError> {
     let record = &output.message.record;
+    // These refer to properties by their indexes, which change if an enrichment replaces a property.
+    let own = record.property_slices().enumerate().filter(|(_, (name, _))| !output.is_enrichment(name));
+    let kafka_parts = output.message.kafka_parts().of_copy(own.map(|(index, _)| index));
     let id;
     let options;
     let mut system: Vec<(u8, &[u8])> = Vec::new();
@@ -170,6 +167,7 @@ fn push_copy(builder: &mut BatchBuilder, output: &Output, hops: &[u8]) -> Result
         system.push((SystemProperty::ContentType.number(), b"application/json"));
         system.push((SystemProperty::ContentEncoding.number(), b"utf-8"));
     }
+    system.extend(kafka_parts.iter().map(|(number, value)| (*number, value.as_slice())));
     system.push((HOPS, hops));
     let topic = output.message.topic().filter(|_| output.message.origin == Origin::Topics);
     let properties: Vec<(&[u8], &[u8])> =

@@ -34,7 +34,6 @@ pub(super) struct TopicDestination {
 impl TopicDestination {
     pub(super) fn new(context: Context, setting: &TopicTarget) -> Result<TopicDestination, String> {
         let template = Template::parse(&setting.topic).map_err(|error| error.to_string())?;
-        let template = template.with_data_rules(context.data_rules);
         let topics = context.options.topics.clone().ok_or("this node has no MQTT broker")?;
         Ok(TopicDestination { context, setting: setting.clone(), template, topics })
     }

@@ -111,6 +111,7 @@ fn correct_selects(stored: &mut Routing, current: &Routing) {
             && newer.decode == route.decode
             && newer.window.is_empty() == route.window.is_empty()
             && newer.group_by == route.group_by
+            && newer.time == route.time
             && newer.select != route.select
             && has_twin_history(newer, &recorded)
         {

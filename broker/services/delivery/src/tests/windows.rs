@@ -200,3 +200,44 @@ async fn a_test_of_routes_also_shows_the_open_window() {
     let sums: Vec<&Value> = samples.iter().map(|sample| &sample["message"]["body"]["sum"]).collect();
     assert_eq!((json!(sums), &result["routes"][0]["matched"]), (json!([3, 12]), &json!(4)), "{result}");
 }
+
+/// A device sends 1 each second for 100 seconds, in uploads of `batch` readings. Returns the results for each ten seconds of its clock.
+async fn sums_by_device_time(clock_ahead_ms: i64, batch: usize) -> Vec<Vec<u64>> {
+    let select = "$windowStart AS start, SUM($item.v) AS sum";
+    let route = json!({ "window": "10s", "each": "$body", "time": "$item.at", "select": select });
+    let (world, mock) = at_full_hour(routing(route)).await;
+    let first_ms = world.hub.now_ms().saturating_add_signed(clock_ahead_ms) / 10_000 * 10_000;
+    sleep(Duration::from_millis(10_000 - clock_ahead_ms.rem_euclid(10_000) as u64)).await;
+    let readings: Vec<Value> =
+        (1..=100).map(|at| json!({ "at": format_time(first_ms + 9_000 + at * 1000), "v": 1 })).collect();
+    for (at, upload) in readings.chunks(batch).enumerate() {
+        seconds(upload.len() as u64 - 1).await;
+        send(&world.hub, "d", &json!(upload).to_string());
+        seconds(1).await;
+        if at == 1 {
+            world.fail_over(1, 2);
+        }
+    }
+    seconds(60).await;
+    let mut sums = std::collections::BTreeMap::<String, Vec<u64>>::new();
+    for result in mock.received().iter().map(|body| serde_json::from_str::<Value>(body).unwrap()) {
+        sums.entry(result["start"].to_string()).or_default().push(result["sum"].as_u64().unwrap());
+    }
+    // A change of leader can repeat a result.
+    sums.values_mut().for_each(Vec::dedup);
+    sums.into_values().collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_live_device_has_one_complete_result_for_each_window_of_its_own_clock() {
+    for clock_ahead_ms in [0, 3_000, -4_000, 7_206_000, -86_407_000] {
+        assert_eq!(sums_by_device_time(clock_ahead_ms, 1).await, vec![vec![10]; 10], "{clock_ahead_ms}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_upload_updates_the_result_of_a_window_that_it_continues() {
+    let sums = sums_by_device_time(0, 45).await;
+    assert_eq!(sums.iter().map(|sums| sums[sums.len() - 1]).collect::<Vec<_>>(), [10; 10]);
+    assert_eq!(sums[4], [5, 10]);
+}

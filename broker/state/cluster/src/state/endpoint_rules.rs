@@ -1,6 +1,6 @@
-//! Keeps the behavior of earlier releases for the routing endpoints of an upgraded hub.
+//! Marks the routing endpoints of releases 0.3.0 and 0.4.0 when their hub rises to level 5. Logs have such entries, so this never changes.
 //!
-//! | Option of an endpoint | Behavior of | Implied below |
+//! | Mark of an endpoint | Behavior of | Implied below |
 //! |---|---|---|
 //! | `"dataRules": "lenient"` | 0.3.0 | level 4 |
 //! | `"timeRules": "lenient"` | 0.4.0 | level 5 |
@@ -8,7 +8,7 @@
 //! Both options can be stored only from level 5 on, so the entry that raises the level to 5 adds those that were implied. A hub
 //! that has reached level 4 ran release 0.4.0, whose data rules are all strict.
 //!
-//! Not here: the meaning of the options (`protocol/settings`).
+//! Not here: the migration in `protocol/settings`, which converts the marks to options such as `timeZone` on each read.
 
 use bytes::Bytes;
 use fleetline_types::Feature;

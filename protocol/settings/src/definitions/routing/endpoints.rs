@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use fleetline_values::Unit;
 use serde::{Deserialize, Serialize};
 
-use super::validation;
+use super::{options, validation};
 use crate::url_credentials::{hidden_suffix, hidden_value};
 use crate::{Property, Schema, checks, object, one_of, setting_enum};
 
@@ -30,9 +30,9 @@ pub struct Endpoint {
     /// Whether an operator has paused the endpoint. It is stored only if it is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// How messages are read and written.
-    #[serde(default, skip_serializing_if = "DataRules::is_strict")]
-    pub data_rules: DataRules,
+    /// Whether a body that isn't JSON has no fields for `select` and `each`, instead of making a dead letter.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_non_json: bool,
     /// Changes when the endpoint is created again or replayed. Checkpoints belong to one generation.
     #[serde(default)]
     pub generation: u64,
@@ -53,36 +53,22 @@ impl Endpoint {
 }
 
 setting_enum! {
-    /// How the routes of an endpoint read messages, and how the endpoint writes them.
-    pub enum DataRules {
-        /// Values arrive unchanged, or the message becomes a dead letter.
-        Strict,
-        /// A message is delivered even if values are then rounded or missing.
-        Lenient,
+    /// The meaning of a date that begins with its day or its month.
+    pub enum DateOrder {
+        /// Such a date makes a dead letter.
+        Unknown,
+        /// `07/01/2026` and `07.01.2026` are January 7.
+        DayFirst,
+        /// `07/01/2026` is July 1.
+        MonthFirst,
+        /// The order of the PostgreSQL server's `DateStyle`.
+        Server,
     }
 }
 
-impl DataRules {
-    /// Whether this is [`DataRules::Strict`].
-    pub fn is_strict(&self) -> bool {
-        *self == DataRules::Strict
-    }
-}
-
-setting_enum! {
-    /// How an endpoint reads the value for a time column.
-    pub enum TimeRules {
-        /// A time without an offset is in UTC, and an ambiguous time makes a dead letter.
-        Strict,
-        /// PostgreSQL reads a text with its own date style and time zone. InfluxDB and Parquet take `07/01/2026` for July 1.
-        Lenient,
-    }
-}
-
-impl TimeRules {
-    /// Whether this is [`TimeRules::Strict`].
-    pub fn is_strict(&self) -> bool {
-        *self == TimeRules::Strict
+impl DateOrder {
+    fn is_unknown(&self) -> bool {
+        *self == DateOrder::Unknown
     }
 }
 
@@ -234,9 +220,15 @@ endpoint_struct! {
         /// The column that decides which row of a key is newer, before the enqueued time does.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub time_field: String,
-        /// How times are read.
-        #[serde(skip_serializing_if = "TimeRules::is_strict")]
-        pub time_rules: TimeRules,
+        /// The zone of a time without an offset. Empty means UTC. Like the next field, it is stored only if it is set.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub time_zone: String,
+        /// The meaning of a date such as `07/01/2026`.
+        #[serde(skip_serializing_if = "DateOrder::is_unknown")]
+        pub date_order: DateOrder,
+        /// Whether a `timestamp` column gets the clock time that the sender has written, instead of the time in UTC.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub local_timestamps: bool,
         /// The CA certificates of the server (PEM).
         pub authority: String,
     }
@@ -271,9 +263,18 @@ endpoint_struct! {
         pub integers: Vec<String>,
         /// The field that holds the timestamp.
         pub time_field: String,
-        /// How times are read.
-        #[serde(skip_serializing_if = "TimeRules::is_strict")]
-        pub time_rules: TimeRules,
+        /// The zone of a time without an offset. Empty means UTC. Like the next field, it is stored only if it is set.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub time_zone: String,
+        /// The meaning of a date such as `07/01/2026`.
+        #[serde(skip_serializing_if = "DateOrder::is_unknown")]
+        pub date_order: DateOrder,
+        /// The fields that are numbers, and that a float may round. `*` lets a float round the number of any field.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub floats: Vec<String>,
+        /// Whether the selected points of an endpoint with `time_field` get a tag with their sender, unless they have such a tag.
+        #[serde(skip_serializing_if = "Clone::clone")]
+        pub sender_tag: bool = true,
         /// The CA certificates of the server (PEM).
         pub authority: String,
     }
@@ -303,9 +304,18 @@ endpoint_struct! {
         /// The types of Parquet columns, by their selected names. It is stored only if it is set.
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         pub column_types: BTreeMap<String, ColumnType>,
-        /// How times are read.
-        #[serde(skip_serializing_if = "TimeRules::is_strict")]
-        pub time_rules: TimeRules,
+        /// The zone of a time without an offset. Empty means UTC. Like the next field, it is stored only if it is set.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub time_zone: String,
+        /// The meaning of a date such as `07/01/2026`.
+        #[serde(skip_serializing_if = "DateOrder::is_unknown")]
+        pub date_order: DateOrder,
+        /// Whether Avro's `Body` has the type `bytes`, and not a union with `null`.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub required_body: bool,
+        /// Whether only the names in `column_types` become Parquet columns.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub typed_columns_only: bool,
         /// The pattern of file names.
         pub file_name_format: String = "{iothub}/{partition}/{YYYY}/{MM}/{DD}/{HH}/{mm}".to_owned(),
         /// The longest time that a message waits for its file.
@@ -507,9 +517,31 @@ pub(super) const ENDPOINT: Schema = object![
         TEXT
     ),
     Property::new(
-        "timeRules",
-        "`postgres`, `influxdb`, `files`: how times are read. The default is `strict`. If omitted, an existing endpoint keeps its value.",
-        TimeRules::SCHEMA,
+        "floats",
+        "`influxdb`: the fields that must be numbers, and that a float may round. `*` allows rounding in all fields. If omitted, it stays.",
+        NAMES
+    ),
+    Property::new(
+        "senderTag",
+        "`influxdb`: whether a selected point with `timeField` gets the tag `sender`, unless its tags name the sender. The default is \
+         `true`. If omitted, it stays.",
+        Schema::BOOLEAN,
+    ),
+    Property::new(
+        "timeZone",
+        "`postgres`, `influxdb`, `files`: the zone of a time without an offset, such as `Europe/Berlin`. `server` is PostgreSQL's zone. \
+         The default, an empty text, is UTC. If omitted, it stays.",
+        Schema::text(options::time_zone),
+    ),
+    Property::new(
+        "dateOrder",
+        "`postgres`, `influxdb`, `files`: the meaning of a date such as `07/01/2026`. The default is `unknown`. If omitted, it stays.",
+        DateOrder::SCHEMA,
+    ),
+    Property::new(
+        "localTimestamps",
+        "`postgres`: whether a `timestamp` column gets the clock time that the sender has written, instead of UTC. If omitted, it stays.",
+        Schema::BOOLEAN,
     ),
     Property::new("folder", "`files`: a directory below the node option `files_folder`.", TEXT),
     Property::new("bucket", "`files`: an S3 bucket.", TEXT),
@@ -523,6 +555,16 @@ pub(super) const ENDPOINT: Schema = object![
         "columnTypes",
         "`files`: the types of Parquet columns, by their names in `select`. The default is `string`.",
         Schema::map("COLUMN", checks::non_empty, &ColumnType::SCHEMA, 1000),
+    ),
+    Property::new(
+        "typedColumnsOnly",
+        "`files`: whether only the names in `columnTypes` become Parquet columns. If omitted, it stays.",
+        Schema::BOOLEAN,
+    ),
+    Property::new(
+        "requiredBody",
+        "`files`: whether Avro's `Body` has the type `bytes`, and not a union with `null`. If omitted, it stays.",
+        Schema::BOOLEAN,
     ),
     Property::new(
         "fileNameFormat",
@@ -580,10 +622,9 @@ pub(super) const ENDPOINT: Schema = object![
         Schema::BOOLEAN,
     ),
     Property::new(
-        "dataRules",
-        "How the endpoint's routes read messages, and how it writes them. The default is `strict`. If omitted, an existing endpoint \
-         keeps its value.",
-        DataRules::SCHEMA,
+        "allowNonJson",
+        "Whether a body that isn't JSON has no fields for `select` and `each`, instead of making a dead letter. If omitted, it stays.",
+        Schema::BOOLEAN,
     ),
     Property::new(
         "generation",

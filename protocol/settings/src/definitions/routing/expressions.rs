@@ -9,11 +9,15 @@ use super::{Route, Source};
 /// The parts of a twin that routes can read.
 const TWIN_PARTS: [&str; 3] = ["tags", "properties.desired", "properties.reported"];
 
+/// The value of `time` that stands for the creation time of a message, as Azure's SDKs and IoT Central set it.
+pub const DEVICE_TIME: &str = "device";
+const CREATION_TIME: &str = "$creation-time-utc ?? iothub-creation-time-utc";
+
 /// A mistake in an expression of a route.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{field}: {error}")]
 pub struct InvalidField {
-    /// `condition`, `each`, `select` or `groupBy`.
+    /// `condition`, `each`, `select`, `groupBy` or `time`.
     pub field: &'static str,
     /// The mistake and its position.
     pub error: InvalidQuery,
@@ -28,8 +32,10 @@ pub struct ParsedRoute {
     pub each: Option<Expression>,
     /// See [`Route::select`].
     pub select: Option<Projection>,
-    /// See [`Route::group_by`].
+    /// [`Route::group_by`], with the selected values that name a sensor. A result's name then fits all its values.
     pub group_by: Option<GroupingKey>,
+    /// See [`Route::time`].
+    pub time: Option<Expression>,
 }
 
 impl ParsedRoute {
@@ -73,13 +79,34 @@ impl ParsedRoute {
             parsed.paths().check(|path| check(path).and(check_outside_window(path)))?;
             Ok(parsed)
         };
-        Ok(ParsedRoute {
-            each: each?,
-            condition: unless_blank("condition", &route.condition, expression)?,
-            select: unless_blank("select", &route.select, projection)?,
-            group_by: unless_blank("groupBy", &route.group_by, key)?,
-        })
+        let each = each?;
+        let condition = unless_blank("condition", &route.condition, expression)?;
+        let select = unless_blank("select", &route.select, projection)?;
+        let mut group_by = unless_blank("groupBy", &route.group_by, key)?;
+        if let Some(select) = select.as_ref().filter(|_| has_window) {
+            let is_implicit = group_by.is_none();
+            group_by = select
+                .extend_key(group_by, |path| names_part_of_device(path) || (is_implicit && is_content(path)));
+        }
+        let is_device_time = route.time.trim().eq_ignore_ascii_case(DEVICE_TIME);
+        let time =
+            unless_blank("time", if is_device_time { CREATION_TIME } else { &route.time }, expression)?;
+        Ok(ParsedRoute { condition, each, select, group_by, time })
     }
+}
+
+fn has_root(path: &Path, names: &[&str]) -> bool {
+    path.0.first().is_some_and(|root| names.iter().any(|name| root.eq_ignore_ascii_case(name)))
+}
+
+fn names_part_of_device(path: &Path) -> bool {
+    has_root(path, &["$connectionModuleId", "$dt-subject"])
+}
+
+/// Whether the path reads the body or an application property.
+fn is_content(path: &Path) -> bool {
+    has_root(path, &["$body", "$item", "$key", "$parent"])
+        || path.0.first().is_some_and(|root| !root.starts_with('$'))
 }
 
 fn parse_select(text: &str, has_window: bool) -> Result<Projection, InvalidQuery> {

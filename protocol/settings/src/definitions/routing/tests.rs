@@ -134,9 +134,14 @@ fn invalid_windows_name_their_cause() {
 fn invalid_endpoints_name_their_field() {
     for (endpoint, expected) in [
         (json!({ "kind": "webhook" }), "url: is missing"),
+        (json!({ "kind": "stream", "stream": "s", "timeZone": "UTC" }), "timeZone: an endpoint of the kind"),
         (
-            json!({ "kind": "stream", "stream": "s", "timeRules": "strict" }),
-            "timeRules: an endpoint of the kind",
+            json!({ "kind": "files", "folder": "a", "timeZone": "Berlin" }),
+            "timeZone: \"Berlin\" is not a time zone",
+        ),
+        (
+            json!({ "kind": "files", "folder": "a", "dateOrder": "server" }),
+            "dateOrder: only a PostgreSQL endpoint",
         ),
         (json!({ "kind": "webhook", "url": "ftp://a" }), "url: use a URL that begins"),
         (json!({ "kind": "webhook", "url": "https://u:p@a" }), "url: remove the user name"),
@@ -255,18 +260,39 @@ fn an_endpoint_stays_paused_until_a_write_says_otherwise() {
 }
 
 #[test]
-fn time_rules_stay_until_a_write_says_otherwise() {
-    let current = json!({ "endpoints": { "e": { "kind": "files", "folder": "a", "timeRules": "lenient" } } });
+fn influxdb_refuses_tags_and_times_that_no_route_supplies() {
+    let with = |selects: &[&str]| {
+        let route =
+            |(at, select)| json!({ "name": format!("r{at}"), "select": select, "endpointNames": ["e"] });
+        let endpoint =
+            json!({ "kind": "influxdb", "url": "http://a/", "tags": ["site", "pump_id"], "timeField": "t" });
+        json!({
+            "routes": selects.iter().enumerate().map(route).collect::<Vec<_>>(),
+            "endpoints": { "e": endpoint },
+            "enrichments": [{ "key": "Site", "value": "b", "endpointNames": ["e"] }],
+        })
+    };
+    for selects in [&[][..], &["$body.pump, $body.t"], &["$body.pump_id", "$body.t"], &["$body.kw", ""]] {
+        assert_eq!(problems(&with(selects)), [""; 0], "{selects:?}");
+    }
+    assert_one_problem(&with(&["$body.t"]), "endpoints.e.tags: no route of the endpoint selects \"pump_id\"");
+    assert_one_problem(&with(&["$body.pump"]), "endpoints.e.timeField: no route");
+}
+
+#[test]
+fn options_stay_until_a_write_says_otherwise() {
+    let current =
+        json!({ "endpoints": { "e": { "kind": "files", "folder": "a", "dateOrder": "dayFirst" } } });
     for (endpoint, expected) in [
-        (json!({ "kind": "files", "folder": "b" }), json!("lenient")),
-        (json!({ "kind": "files", "folder": "b", "timeRules": "strict" }), json!("strict")),
+        (json!({ "kind": "files", "folder": "b" }), json!("dayFirst")),
+        (json!({ "kind": "files", "folder": "b", "dateOrder": "unknown" }), Value::Null),
         (json!({ "kind": "stream", "stream": "s" }), Value::Null),
     ] {
         let given = json!({ "endpoints": { "e": endpoint } });
         assert_eq!(problems(&given), [""; 0]);
         let mut value = ROUTING.to_stored(given, &current);
         stamp(&mut value, &current, 1);
-        assert_eq!(value["endpoints"]["e"]["timeRules"], expected, "{endpoint}");
+        assert_eq!(value["endpoints"]["e"]["dateOrder"], expected, "{endpoint}");
     }
 }
 

@@ -13,9 +13,9 @@ use url::Url;
 use super::endpoints::ENDPOINT;
 use super::host::is_host;
 use super::{
-    BUILT_IN, DATA_RULES, Decode, Encoding, Endpoint, EndpointKind, Enrichment, EnrichmentValue, Files,
-    OnConflict, ParsedRoute, Postgres, Route, Source, TIME_RULES, VERSION_COLUMN, Webhook, WebhookFormat,
-    parse_template, signing_key, windows,
+    BUILT_IN, Decode, Encoding, Endpoint, EndpointKind, Enrichment, EnrichmentValue, Files, OnConflict,
+    ParsedRoute, Postgres, Route, Source, VERSION_COLUMN, Webhook, WebhookFormat, options, parse_template,
+    signing_key, windows,
 };
 use crate::{Form, Problem, checks};
 
@@ -270,7 +270,7 @@ fn files_checks(files: &Files) -> Vec<(&'static str, Checked)> {
 }
 
 /// Deserializes the known fields of a part. Returns `None` if the schema has already reported the part's types.
-fn typed<T: DeserializeOwned>(value: &Value) -> Option<T> {
+pub(super) fn typed<T: DeserializeOwned>(value: &Value) -> Option<T> {
     let mut fields = value.as_object()?.clone();
     fields.retain(|_, value| !value.is_null());
     serde_json::from_value(fields.into()).ok()
@@ -294,7 +294,7 @@ fn report(place: &str, checks: Vec<(&str, Checked)>, out: &mut Vec<Problem>) {
     }
 }
 
-fn check_endpoint(name: &str, value: &Value, out: &mut Vec<Problem>) {
+fn check_endpoint(name: &str, value: &Value, routing: &Value, out: &mut Vec<Problem>) {
     let Some(endpoint) = typed::<Endpoint>(value) else { return };
     let place = format!("endpoints.{name}");
     let is_built_in = matches!(&endpoint.kind, EndpointKind::Stream(target) if target.stream == BUILT_IN);
@@ -302,18 +302,17 @@ fn check_endpoint(name: &str, value: &Value, out: &mut Vec<Problem>) {
         out.push(Problem::new(&place, "this is the name of the built-in endpoint: choose another name"));
     }
     report(&place, kind_checks(&endpoint.kind), out);
+    report(&place, options::checks(&endpoint.kind), out);
+    if let EndpointKind::Influxdb(influx) = &endpoint.kind {
+        options::check_supplied(name, influx, routing, out);
+    }
     let own = serde_json::to_value(&endpoint).unwrap_or_default();
     for (field, given) in value.as_object().into_iter().flatten() {
         // A secret is exempt, because tools copy a stored secret into an endpoint whose kind has changed.
         let is_plain_field =
             ENDPOINT.form.at(field).is_some_and(|(_, form)| !matches!(form, Form::Secret(_)));
-        // Every kind has these fields, but their defaults aren't serialized.
-        let is_common = ["paused", DATA_RULES].contains(&field.as_str());
-        let has_times = matches!(
-            endpoint.kind,
-            EndpointKind::Postgres(_) | EndpointKind::Influxdb(_) | EndpointKind::Files(_)
-        );
-        let is_common = is_common || (has_times && field == TIME_RULES);
+        // The defaults of these fields aren't serialized.
+        let is_common = field == "paused" || options::has_option(endpoint.kind.name(), field);
         if is_plain_field && !is_common && own.get(field).is_none() && !is_unset(given) {
             let text = format!("an endpoint of the kind {} doesn't have this field", endpoint.kind.name());
             out.push(Problem::new(&format!("{place}.{field}"), text));
@@ -443,7 +442,7 @@ pub(super) fn check(routing: &Value, out: &mut Vec<Problem>) {
         report(&format!("routes[{index}]"), checks, out);
     }
     for (name, value) in routing["endpoints"].as_object().into_iter().flatten() {
-        check_endpoint(name, value, out);
+        check_endpoint(name, value, routing, out);
     }
     check_file_names(routing, out);
     let mut keys = BTreeSet::new();

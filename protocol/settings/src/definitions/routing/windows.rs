@@ -6,14 +6,25 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use fleetline_query::Projection;
+use fleetline_types::Feature;
 use fleetline_values::parse_duration;
 use serde_json::Value;
 
 use super::{BUILT_IN, Route, Routing, Source};
+use crate::LevelRequirement;
 
 type Checked = Result<(), String>;
 
 const SECONDS: RangeInclusive<u64> = 10..=3600;
+
+pub(super) const DEVICE_TIME_LEVEL: LevelRequirement = LevelRequirement {
+    level: Feature::DeviceTimeWindows.level(),
+    feature: "windows that follow the device's time",
+    applies_to: |routing| {
+        let mut routes = routing["routes"].as_array().into_iter().flatten();
+        routes.any(|route| route["time"].as_str().is_some_and(|time| !time.is_empty()))
+    },
+};
 
 fn parse_ms(text: &str) -> Result<u64, String> {
     let length: Duration =
@@ -46,8 +57,13 @@ impl Routing {
 
 /// The failed checks of a route, each with its field.
 pub(super) fn route_checks(route: &Route, routing: &Value) -> Vec<(&'static str, Checked)> {
-    if route.window.is_empty() && !route.group_by.trim().is_empty() {
-        return vec![("groupBy", Err("needs a route with a window, such as 1m".to_owned()))];
+    if route.window.is_empty() {
+        let given = [("groupBy", &route.group_by), ("time", &route.time)]
+            .into_iter()
+            .filter(|(_, text)| !text.trim().is_empty());
+        return given
+            .map(|(field, _)| (field, Err("needs a route with a window, such as 1m".to_owned())))
+            .collect();
     }
     let Some(window_ms) = route.window_ms() else { return Vec::new() };
     let lacks_aggregate = route.select.trim().is_empty()

@@ -8,16 +8,16 @@ use std::sync::LazyLock;
 use apache_avro::types::Value;
 use apache_avro::{Codec, DeflateSettings, Schema, Writer};
 use fleetline_routes::Output;
-use fleetline_routes::setting::{DataRules, Encoding, Files};
+use fleetline_routes::setting::{Encoding, Files};
 use fleetline_types::utc::format_time;
 use serde::Serialize;
 
 use super::parquet_file::ParquetFile;
 use crate::endpoints::json::{Body, SystemProperties};
 
-static STRICT_AVRO_SCHEMA: LazyLock<Result<Schema, String>> =
+static NULLABLE_BODY_SCHEMA: LazyLock<Result<Schema, String>> =
     LazyLock::new(|| avro_schema(r#"["null", "bytes"]"#));
-static LENIENT_AVRO_SCHEMA: LazyLock<Result<Schema, String>> = LazyLock::new(|| avro_schema(r#""bytes""#));
+static REQUIRED_BODY_SCHEMA: LazyLock<Result<Schema, String>> = LazyLock::new(|| avro_schema(r#""bytes""#));
 
 fn avro_schema(body_type: &str) -> Result<Schema, String> {
     let schema = r#"{"type": "record", "name": "Message", "namespace": "Microsoft.Azure.Devices", "fields": [
@@ -37,25 +37,20 @@ pub(super) trait Encoder: Send {
     fn finish(&mut self) -> io::Result<Vec<u8>>;
 }
 
-/// The encoder of a new file. `selected` has the names that the endpoint's routes select. With lenient rules, only the names in
-/// `columnTypes` become Parquet columns.
-pub(super) fn encoder(
-    setting: &Files,
-    data_rules: DataRules,
-    selected: Vec<String>,
-) -> io::Result<Box<dyn Encoder>> {
+/// The encoder of a new file. `selected` has the names that the endpoint's routes select.
+pub(super) fn encoder(setting: &Files, selected: Vec<String>) -> io::Result<Box<dyn Encoder>> {
     Ok(match setting.encoding {
-        Encoding::Json => Box::new(JsonLines(data_rules)),
-        Encoding::Avro => Box::new(AvroFile::new(Codec::Null, data_rules)?),
+        Encoding::Json => Box::new(JsonLines),
+        Encoding::Avro => Box::new(AvroFile::new(Codec::Null, setting)?),
         Encoding::AvroDeflate => {
-            Box::new(AvroFile::new(Codec::Deflate(DeflateSettings::default()), data_rules)?)
+            Box::new(AvroFile::new(Codec::Deflate(DeflateSettings::default()), setting)?)
         }
-        Encoding::Parquet if data_rules.is_strict() => Box::new(ParquetFile::new(selected, setting)?),
-        Encoding::Parquet => Box::new(ParquetFile::new(Vec::new(), setting)?),
+        Encoding::Parquet if setting.typed_columns_only => Box::new(ParquetFile::new(Vec::new(), setting)?),
+        Encoding::Parquet => Box::new(ParquetFile::new(selected, setting)?),
     })
 }
 
-struct JsonLines(DataRules);
+struct JsonLines;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -77,7 +72,7 @@ impl Encoder for JsonLines {
                 enqueued_time_utc: format_time(output.message.enqueued.0),
                 properties: output.text_properties(),
                 system_properties: SystemProperties(output),
-                body_encoding: body.encoding(self.0),
+                body_encoding: body.encoding(),
                 body,
             };
             let start = bytes.len();
@@ -102,9 +97,9 @@ struct AvroFile {
 }
 
 impl AvroFile {
-    fn new(codec: Codec, data_rules: DataRules) -> io::Result<AvroFile> {
-        let is_body_nullable = data_rules.is_strict();
-        let schema = if is_body_nullable { &STRICT_AVRO_SCHEMA } else { &LENIENT_AVRO_SCHEMA };
+    fn new(codec: Codec, setting: &Files) -> io::Result<AvroFile> {
+        let is_body_nullable = !setting.required_body;
+        let schema = if is_body_nullable { &NULLABLE_BODY_SCHEMA } else { &REQUIRED_BODY_SCHEMA };
         let schema = schema.as_ref().map_err(|error| io::Error::other(error.clone()))?;
         let writer = Writer::with_codec(schema, Vec::new(), codec).map_err(avro_error)?;
         Ok(AvroFile { writer, is_body_nullable })

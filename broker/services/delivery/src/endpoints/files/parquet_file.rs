@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use fleetline_routes::setting::{ColumnType, Files, TimeRules};
+use fleetline_routes::setting::{ColumnType, Files};
 use fleetline_routes::{JsonText, Output};
+use fleetline_values::time::TimeReader;
 use parquet::basic::{Compression, LogicalType, Repetition, TimeUnit, Type as PhysicalType, ZstdLevel};
 use parquet::data_type::{BoolType, ByteArray, ByteArrayType, DataType, DoubleType, Int64Type};
 use parquet::errors::ParquetError;
@@ -19,6 +20,7 @@ use parquet::schema::types::Type;
 
 use super::encoding::Encoder;
 use super::typed_value::{TypedValue, typed_value};
+use crate::endpoints::conversion::time_reader;
 use crate::endpoints::json::SystemProperties;
 
 const SCHEMA: &str = "message fleetline {
@@ -50,9 +52,14 @@ struct SelectedColumn {
 
 impl SelectedColumn {
     /// Adds the value of a selected object, and returns the memory that it takes.
-    fn push(&mut self, selected: Option<&JsonText>, time_rules: TimeRules) -> io::Result<usize> {
+    fn push(
+        &mut self,
+        selected: Option<&JsonText>,
+        times: &TimeReader,
+        output: &Output,
+    ) -> io::Result<usize> {
         let value =
-            typed_value(selected, &self.name, self.column_type, time_rules).map_err(io::Error::other)?;
+            typed_value(selected, &self.name, self.column_type, times, output).map_err(io::Error::other)?;
         self.levels.push(i16::from(value.is_some()));
         let mut bytes = size_of::<i16>() + size_of::<i64>();
         match value {
@@ -106,7 +113,7 @@ impl Columns {
         Columns { selected, ..Columns::default() }
     }
 
-    fn push(&mut self, output: &Output, time_rules: TimeRules) -> io::Result<()> {
+    fn push(&mut self, output: &Output, times: &TimeReader) -> io::Result<()> {
         let message = &output.message;
         let key = || (String::from_utf8_lossy(message.key()).into_owned(), String::new());
         let (device, module) = message.sender().unwrap_or_else(key);
@@ -126,7 +133,7 @@ impl Columns {
         }
         let object = output.selected.as_ref().and_then(JsonText::parse);
         for column in &mut self.selected {
-            self.bytes += column.push(object.as_ref(), time_rules)?;
+            self.bytes += column.push(object.as_ref(), times, output)?;
         }
         Ok(())
     }
@@ -137,13 +144,14 @@ pub(super) struct ParquetFile {
     /// It counts its offsets itself, so the bytes that it has written can be taken out.
     writer: SerializedFileWriter<Vec<u8>>,
     columns: Columns,
-    time_rules: TimeRules,
+    times: TimeReader,
 }
 
 impl ParquetFile {
     /// A column with a declared type exists even if no route selects it now, so that the schema stays the same.
     pub(super) fn new(selected: Vec<String>, setting: &Files) -> io::Result<ParquetFile> {
-        let (types, time_rules) = (&setting.column_types, setting.time_rules);
+        let types = &setting.column_types;
+        let times = time_reader(&setting.time_zone, setting.date_order).map_err(io::Error::other)?;
         let unselected: Vec<String> = types.keys().filter(|name| !selected.contains(name)).cloned().collect();
         let with_type = |name: String| {
             let column_type = types.get(&name).copied().unwrap_or_default();
@@ -153,7 +161,7 @@ impl ParquetFile {
         let schema = Arc::new(schema(&selected)?);
         let properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::default()));
         let writer = SerializedFileWriter::new(Vec::new(), schema, Arc::new(properties.build()))?;
-        Ok(ParquetFile { writer, columns: Columns::new(selected.into_iter()), time_rules })
+        Ok(ParquetFile { writer, columns: Columns::new(selected.into_iter()), times })
     }
 
     fn write_row_group(&mut self) -> Result<(), ParquetError> {
@@ -180,7 +188,7 @@ impl ParquetFile {
 impl Encoder for ParquetFile {
     fn append(&mut self, outputs: &[Output]) -> io::Result<Vec<u8>> {
         for output in outputs {
-            self.columns.push(output, self.time_rules)?;
+            self.columns.push(output, &self.times)?;
             if self.columns.bytes >= ROW_GROUP_BYTES {
                 self.write_row_group()?;
             }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_routes::Output;
-use fleetline_routes::setting::{DataRules, Encoding, ROUTING, TimeRules};
+use fleetline_routes::setting::{DateOrder, Encoding, ROUTING};
 use fleetline_runtime::Services;
 use fleetline_types::PartitionId;
 use parquet::file::reader::{FileReader, SerializedFileReader};
@@ -320,7 +320,7 @@ fn setting(encoding: Encoding, column_types: Value) -> Files {
 
 /// Encodes the outputs one by one.
 fn encode(encoding: Encoding, outputs: &[Output]) -> Vec<u8> {
-    let mut encoder = encoder(&setting(encoding, json!({})), DataRules::Strict, Vec::new()).unwrap();
+    let mut encoder = encoder(&setting(encoding, json!({})), Vec::new()).unwrap();
     let mut bytes: Vec<u8> = outputs.chunks(1).flat_map(|one| encoder.append(one).unwrap()).collect();
     bytes.extend(encoder.finish().unwrap());
     bytes
@@ -376,8 +376,7 @@ fn selected_values_are_parquet_columns() {
     let selected = Some(Bytes::from(r#"{"version":1.10,"Device":"a","none":null}"#));
     let outputs = [Output { selected, ..output(0, "pump", "") }, output(1, "pump", r#"{"version":2}"#)];
     let names = ["version", "Device", "none"].map(str::to_owned);
-    let mut encoder =
-        encoder(&setting(Encoding::Parquet, json!({})), DataRules::Strict, names.into()).unwrap();
+    let mut encoder = encoder(&setting(Encoding::Parquet, json!({})), names.into()).unwrap();
     let bytes = [encoder.append(&outputs).unwrap(), encoder.finish().unwrap()].concat();
     let reader = SerializedFileReader::new(Bytes::from(bytes)).unwrap();
     let rows: Vec<_> = reader.get_row_iter(None).unwrap().map(Result::unwrap).collect();
@@ -388,19 +387,16 @@ fn selected_values_are_parquet_columns() {
 }
 
 #[test]
-fn lenient_files_have_no_encoding_mark_no_nullable_body_and_only_declared_columns() {
+fn options_keep_a_required_body_and_only_declared_columns() {
     use apache_avro::types::Value::{Bytes as AvroBytes, Record};
 
     let encode = |encoding| {
         let selected = vec!["other".to_owned(), "declared".to_owned()];
-        let mut encoder =
-            encoder(&setting(encoding, json!({ "declared": "int64" })), DataRules::Lenient, selected)
-                .unwrap();
+        let declared = setting(encoding, json!({ "declared": "int64" }));
+        let setting = Files { required_body: true, typed_columns_only: true, ..declared };
+        let mut encoder = encoder(&setting, selected).unwrap();
         [encoder.append(&[output(0, "pump", "text")]).unwrap(), encoder.finish().unwrap()].concat()
     };
-    let line: Value = serde_json::from_slice(&encode(Encoding::Json)).unwrap();
-    assert_eq!((&line["Body"], line.get("BodyEncoding")), (&json!("dGV4dA=="), None));
-
     let avro = encode(Encoding::Avro);
     let record = apache_avro::Reader::new(&avro[..]).unwrap().next().unwrap().unwrap();
     let Record(fields) = record else { panic!("{record:?}") };
@@ -418,7 +414,7 @@ fn declared_columns_have_their_types() {
     let with =
         |selected: &'static str| Output { selected: Some(Bytes::from(selected)), ..output(0, "pump", "") };
     let outputs = [with(r#"{"a":9007199254740993.0,"b":"2.5","c":"ON","d":1700000000.123456}"#), with("{}")];
-    let mut encoder = encoder(&types, DataRules::Strict, Vec::new()).unwrap();
+    let mut encoder = encoder(&types, Vec::new()).unwrap();
     let bytes = [encoder.append(&outputs).unwrap(), encoder.finish().unwrap()].concat();
     let reader = SerializedFileReader::new(Bytes::from(bytes)).unwrap();
     let rows: Vec<_> = reader.get_row_iter(None).unwrap().map(Result::unwrap).collect();
@@ -439,15 +435,13 @@ fn declared_columns_have_their_types() {
     for unfit in [r#"{"a":1.5}"#, r#"{"b":1e999}"#, r#"{"b":[1]}"#, r#"{"c":2}"#, r#"{"d":"noon"}"#] {
         assert!(typed_value::check_types(&types, &with(unfit)).is_err(), "{unfit}");
     }
-    let lenient = Files { time_rules: TimeRules::Lenient, ..types.clone() };
-    for guessed in [r#"{"d":"07/01/2026"}"#, r#"{"d":86400}"#].map(with) {
-        assert!(typed_value::check_types(&types, &guessed).is_err());
-        assert_eq!(typed_value::check_types(&lenient, &guessed), Ok(()));
-        assert!(
-            super::encoding::encoder(&lenient, DataRules::Strict, Vec::new())
-                .unwrap()
-                .append(&[guessed])
-                .is_ok()
-        );
-    }
+    let local = Files { time_zone: "Europe/Berlin".into(), date_order: DateOrder::DayFirst, ..types.clone() };
+    let date = with(r#"{"d":"01.07.2026 02:00"}"#);
+    assert!(typed_value::check_types(&types, &date).is_err());
+    assert!(typed_value::check_types(&local, &with(r#"{"d":86400}"#)).is_err());
+    let mut encoder = super::encoding::encoder(&local, Vec::new()).unwrap();
+    let bytes = [encoder.append(&[date]).unwrap(), encoder.finish().unwrap()].concat();
+    let reader = SerializedFileReader::new(Bytes::from(bytes)).unwrap();
+    let row = reader.get_row_iter(None).unwrap().next().unwrap().unwrap();
+    assert_eq!(row.get_timestamp_micros(11).unwrap(), 1_782_864_000_000_000);
 }

@@ -4,9 +4,10 @@
 
 use std::borrow::Cow;
 
-use fleetline_routes::setting::{ColumnType, Files, TimeRules};
+use fleetline_routes::setting::{ColumnType, Files};
 use fleetline_routes::{JsonText, Output};
-use fleetline_values::parse_bool;
+use fleetline_values::time::{InvalidTime, TimeReader};
+use fleetline_values::{parse_bool, parse_integer};
 
 use crate::endpoints::conversion;
 
@@ -26,7 +27,8 @@ pub(super) fn typed_value<'a>(
     selected: Option<&'a JsonText>,
     name: &str,
     column: ColumnType,
-    time_rules: TimeRules,
+    times: &TimeReader,
+    output: &Output,
 ) -> Result<Option<TypedValue<'a>>, String> {
     let found = selected.and_then(|selected| selected.member(name));
     let Some(value) = found.filter(|value| !value.is_null()) else { return Ok(None) };
@@ -38,12 +40,14 @@ pub(super) fn typed_value<'a>(
             parse_bool(&text()).map(TypedValue::Boolean).map_err(|_| "it is not a boolean")
         }
         ColumnType::Int64 => {
-            conversion::integer(&text()).map(TypedValue::Integer).ok_or("it is not a whole number of 64 bits")
+            parse_integer(&text()).map(TypedValue::Integer).ok_or("it is not a whole number of 64 bits")
         }
         ColumnType::Double => conversion::float(&text()).map(TypedValue::Double).ok_or("it is not a number"),
         // The microseconds of all years with four digits fit into 64 bits.
-        ColumnType::Timestamp => conversion::time(&text(), time_rules)
-            .map(|time| TypedValue::Integer(conversion::unix_nanos(time).div_euclid(1000) as i64)),
+        ColumnType::Timestamp => times
+            .read(&text(), output.message.enqueued.0)
+            .map(|time| TypedValue::Integer(time.unix_nanos().div_euclid(1000) as i64))
+            .map_err(InvalidTime::reason),
     };
     typed.map(Some).map_err(|cause| format!("the column {name:?} can't hold its value: {cause}"))
 }
@@ -52,7 +56,8 @@ pub(super) fn typed_value<'a>(
 pub(crate) fn check_types(setting: &Files, output: &Output) -> Result<(), String> {
     let types = &setting.column_types;
     let selected = output.selected.as_ref().filter(|_| !types.is_empty()).and_then(JsonText::parse);
+    let times = conversion::time_reader(&setting.time_zone, setting.date_order)?;
     types.iter().try_for_each(|(name, column)| {
-        typed_value(selected.as_ref(), name, *column, setting.time_rules).map(drop)
+        typed_value(selected.as_ref(), name, *column, &times, output).map(drop)
     })
 }

@@ -37,8 +37,7 @@ impl Upload {
             metadata.insert(Attribute::Metadata("nextoffset".into()), plan.next.to_string().into());
             writer = writer.with_attributes(metadata);
         }
-        let encoder = encoder(&endpoint.setting, endpoint.context.data_rules, selected)
-            .map_err(|error| error.to_string())?;
+        let encoder = encoder(&endpoint.setting, selected).map_err(|error| error.to_string())?;
         Ok(Upload { encoder: Some(encoder), writer, messages: 0, bytes: 0 })
     }
 

@@ -6,13 +6,14 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::fmt::Write as _;
 
-use fleetline_routes::setting::{DataRules, Decode, Influxdb, TimeRules};
+use fleetline_routes::setting::{Decode, Influxdb};
 use fleetline_routes::{JsonText, Output, Template};
-use serde_json::Value;
+use fleetline_values::time::{InvalidTime, TimeReader};
+use fleetline_values::{parse_float, parse_integer};
 
-use crate::endpoints::conversion::{self, is_non_finite};
+use super::field_types::{FieldType, FieldTypes, Offered};
+use crate::endpoints::conversion::{is_non_finite, time_reader};
 use crate::failure::Unfit;
 
 /// The tag with the device ID or topic, for messages without `select`.
@@ -32,33 +33,44 @@ const EXACT_FLOAT_DIGITS: usize = 15;
 const RESERVED_FIELD: &str = "time";
 const RENAMED_FIELD: &str = "time_";
 
+/// The entry of `floats` that lets a float round the number of any field.
+const ALL_FIELDS: &str = "*";
+
+/// The body of a request.
+#[derive(Default)]
+pub(super) struct Lines {
+    pub(super) text: String,
+    pub(super) fields: Offered,
+}
+
 /// How an endpoint maps outputs to points.
 pub(super) struct LineFormat {
     measurement: Template,
     tags: Vec<String>,
     integers: Vec<String>,
+    floats: Vec<String>,
     time_field: Option<String>,
-    time_rules: TimeRules,
-    data_rules: DataRules,
+    times: TimeReader,
+    pub(super) types: FieldTypes,
 }
 
 impl LineFormat {
-    pub(super) fn new(setting: &Influxdb, data_rules: DataRules) -> Result<LineFormat, String> {
+    pub(super) fn new(setting: &Influxdb) -> Result<LineFormat, String> {
         Ok(LineFormat {
             measurement: Template::parse(&setting.measurement)
-                .map_err(|error| format!("measurement: {error}"))?
-                .with_data_rules(data_rules),
+                .map_err(|error| format!("measurement: {error}"))?,
             tags: setting.tags.clone(),
             integers: setting.integers.clone(),
             time_field: (!setting.time_field.is_empty()).then(|| setting.time_field.clone()),
-            time_rules: setting.time_rules,
-            data_rules,
+            floats: setting.floats.clone(),
+            times: time_reader(&setting.time_zone, setting.date_order)?,
+            types: FieldTypes::default(),
         })
     }
 
     /// Tells why an output makes no point. It is empty if it has no values other than its tags and its time.
     pub(super) fn inspect(&self, output: &Output) -> Result<(), Unfit> {
-        let Err(reason) = self.write(output, &mut String::new()) else { return Ok(()) };
+        let Err(reason) = self.write(output, &mut Lines::default()) else { return Ok(()) };
         let is_label = |name: &String| self.tags.contains(name) || self.time_field.as_ref() == Some(name);
         let is_empty = output
             .with_fields(|body| self.values_of(output, body).is_ok_and(|fields| fields.keys().all(is_label)))
@@ -70,7 +82,7 @@ impl LineFormat {
     ///
     /// # Errors
     /// Why the output makes no point. `out` may then end with a part of a line.
-    pub(super) fn write(&self, output: &Output, out: &mut String) -> Result<(), String> {
+    pub(super) fn write(&self, output: &Output, out: &mut Lines) -> Result<(), String> {
         // The template's parsed forms are freed before the fields are made.
         let measurement = self.measurement.render(output);
         output.with_fields(|body| self.write_point(output, measurement.as_deref(), body, out))?
@@ -83,7 +95,7 @@ impl LineFormat {
         output: &Output,
         body: Option<&'a JsonText>,
     ) -> Result<BTreeMap<String, &'a JsonText>, String> {
-        let mut values = fields_of(output, body, self.data_rules)?;
+        let mut values = fields_of(output, body)?;
         if matches!(output.decode, Some(Decode::Cbor | Decode::Sparkplug)) {
             values.retain(|name, value| {
                 self.tags.contains(name) || !value.unquoted().is_some_and(|text| is_non_finite(&text))
@@ -97,32 +109,28 @@ impl LineFormat {
         output: &Output,
         measurement: Result<&str, &String>,
         body: Option<&JsonText>,
-        out: &mut String,
+        lines: &mut Lines,
     ) -> Result<(), String> {
         let mut fields = self.values_of(output, body)?;
-        let time = match self.time_field.as_ref().and_then(|name| fields.remove(name)) {
-            Some(value) => {
-                self.time_of(value).map_err(|cause| format!("the time field can't be read: {cause}"))?
-            }
+        let time = match self.time_field.as_ref().and_then(|name| Some((name, fields.remove(name)?))) {
+            Some((name, value)) => self
+                .time_of(value, output)
+                .map_err(|cause| format!("the time field {name:?} can't be read: {cause}"))?,
             None => default_time(output),
         };
         let mut tags = BTreeMap::new();
         if output.selected.is_none() {
             tags.insert(SENDER_TAG, String::from_utf8_lossy(output.message.key()));
         }
-        let is_strict = self.data_rules.is_strict();
+        tags.extend(output.tags.iter().map(|(name, value)| (name.as_str(), Cow::Borrowed(value.as_str()))));
         for name in &self.tags {
             let value = match fields.remove(name) {
-                Some(value) if !is_strict && !value.is_string() => {
-                    Some(Cow::Owned(parsed(name, value)?.to_string()))
-                }
                 Some(value) => value.unquoted(),
-                None if is_strict => output.enrichment(name).map(Cow::Borrowed),
-                None => None,
+                None => output.enrichment(name).map(Cow::Borrowed),
             };
             tags.extend(value.map(|value| (name.as_str(), value)));
         }
-        if is_strict && fields.contains_key(RESERVED_FIELD) && fields.contains_key(RENAMED_FIELD) {
+        if fields.contains_key(RESERVED_FIELD) && fields.contains_key(RENAMED_FIELD) {
             return Err(same_name(RENAMED_FIELD));
         }
         if fields.is_empty() {
@@ -133,16 +141,20 @@ impl LineFormat {
         if measurement.starts_with('#') {
             return Err("the measurement starts with #".to_owned());
         }
+        let out = &mut lines.text;
         write_name("the measurement", measurement, &[',', ' '], out)?;
         for (name, value) in tags.iter().filter(|(_, value)| !value.is_empty()) {
             out.push(',');
             write_key(name, out)?;
-            write_name("the value of a tag", value, &[',', '=', ' '], out)?;
+            write_name("its value", value, &[',', '=', ' '], out)
+                .map_err(|cause| format!("the tag {name:?}: {cause}"))?;
         }
         for (index, (name, value)) in fields.iter().enumerate() {
             out.push(if index == 0 { ' ' } else { ',' });
-            write_key(if is_strict && name == RESERVED_FIELD { RENAMED_FIELD } else { name.as_str() }, out)?;
-            self.write_value(name, value, out)?;
+            write_key(if name == RESERVED_FIELD { RENAMED_FIELD } else { name.as_str() }, out)?;
+            if let Some(own) = self.write_value(name, value, out)? {
+                self.types.offer((measurement, name), own, output.message.key(), &mut lines.fields)?;
+            }
         }
         out.push(' ');
         out.push_str(&time.to_string());
@@ -150,42 +162,57 @@ impl LineFormat {
         Ok(())
     }
 
-    fn time_of(&self, value: &JsonText) -> Result<i64, &'static str> {
-        let time = conversion::time(&value.unquoted().unwrap_or_default(), self.time_rules)?;
-        i64::try_from(conversion::unix_nanos(time)).map_err(|_| "it is not between the years 1678 and 2262")
+    fn time_of(&self, value: &JsonText, output: &Output) -> Result<i64, &'static str> {
+        let text = value.unquoted().unwrap_or_default();
+        let time = self.times.read(&text, output.message.enqueued.0).map_err(InvalidTime::reason)?;
+        i64::try_from(time.unix_nanos()).map_err(|_| "it is not between the years 1678 and 2262")
     }
 
-    fn write_value(&self, name: &str, value: &JsonText, out: &mut String) -> Result<(), String> {
-        let json = value.as_str();
-        if self.integers.iter().any(|integer| integer == name) {
-            let integer = value.unquoted().and_then(|text| conversion::integer(&text));
-            let integer = integer.ok_or_else(|| format!("the field {name:?} is not a 64-bit integer"))?;
+    /// Returns the type of the value, unless the endpoint declares the type of its field.
+    fn write_value(
+        &self,
+        name: &str,
+        value: &JsonText,
+        out: &mut String,
+    ) -> Result<Option<FieldType>, String> {
+        let (json, text) = (value.as_str(), value.unquoted().unwrap_or_default());
+        let is_in = |names: &[String], name: &str| names.iter().any(|listed| listed == name);
+        if is_in(&self.integers, name) {
+            let integer =
+                parse_integer(&text).ok_or_else(|| format!("the field {name:?} is not a 64-bit integer"))?;
             out.push_str(&integer.to_string());
             out.push('i');
+            Ok(None)
+        } else if is_in(&self.floats, name) {
+            let float = parse_float(&text).ok_or_else(|| format!("the field {name:?} is not a number"))?;
+            out.push_str(&if value.is_string() { float.to_string() } else { json.to_owned() });
+            Ok(None)
         } else if value.is_string() {
-            write_string(&value.unquoted().unwrap_or_default(), out);
-        } else if !self.data_rules.is_strict() {
-            // Writing to a string can't fail.
-            let _ = write!(out, "{}", parsed(name, value)?);
-        } else if fits_float(json) {
-            // A number without a suffix is a float. Booleans are spelled as in JSON.
+            // Some databases end the line there even inside quotes, and none has an escape for it.
+            if text.contains('\n') {
+                return Err(format!("the line protocol can't hold the line break in the field {name:?}"));
+            }
+            write_string(&text, out);
+            Ok(Some(FieldType::Text))
+        } else if json.starts_with(['t', 'f']) {
             out.push_str(json);
+            Ok(Some(FieldType::Boolean))
+        } else if parse_float(json).is_some() && (fits_float(json) || is_in(&self.floats, ALL_FIELDS)) {
+            // A number without a suffix is a float.
+            out.push_str(json);
+            Ok(Some(FieldType::Number))
         } else {
-            return Err(format!("a float can't hold the field {name:?}: list it in integers or in tags"));
+            Err(format!(
+                "a float can't hold the field {name:?}: list it in integers or tags, or in floats to round it"
+            ))
         }
-        Ok(())
     }
 }
 
-/// A number or a boolean as lenient rules write it. A number has 64 bits, and loses its spelling.
-fn parsed(name: &str, value: &JsonText) -> Result<Value, String> {
-    serde_json::from_str(value.as_str()).map_err(|_| format!("a float can't hold the field {name:?}"))
-}
-
-/// Whether a float keeps all digits before the decimal point. This is also true for a boolean.
+/// Whether a float keeps all digits before the decimal point of a number within its range.
 fn fits_float(json: &str) -> bool {
     if json.contains(['e', 'E']) {
-        return !json.parse::<f64>().is_ok_and(f64::is_infinite);
+        return true;
     }
     let whole = json.split_once('.').map_or(json, |(whole, _)| whole);
     // A sender writes a large float either with all its digits, or with the fewest digits that identify it.
@@ -201,7 +228,6 @@ fn same_name(name: &str) -> String {
 fn fields_of<'a>(
     output: &Output,
     body: Option<&'a JsonText>,
-    data_rules: DataRules,
 ) -> Result<BTreeMap<String, &'a JsonText>, String> {
     let members = body.and_then(JsonText::members).ok_or("the body is not a JSON object")?;
     if members.iter().any(|(_, value)| output.is_binary_body(value)) {
@@ -221,8 +247,8 @@ fn fields_of<'a>(
             return Err("the body is nested too deeply".to_owned());
         } else {
             match fields.entry(name) {
-                Entry::Occupied(entry) if data_rules.is_strict() => return Err(same_name(entry.key())),
-                entry => entry.and_modify(|known| *known = value).or_insert(value),
+                Entry::Occupied(entry) => return Err(same_name(entry.key())),
+                Entry::Vacant(entry) => entry.insert(value),
             };
             continue;
         };
@@ -270,14 +296,12 @@ fn write_name(what: &str, text: &str, escaped: &[char], out: &mut String) -> Res
     Ok(())
 }
 
-/// Some databases end the line at a line break even inside quotes, so a line break is written as `\n`.
 fn write_string(text: &str, out: &mut String) {
     out.push('"');
     for character in text.chars() {
         match character {
             '"' => out.push_str("\\\""),
             '\\' => out.push_str("\\\\"),
-            '\n' => out.push_str("\\n"),
             other => out.push(other),
         }
     }

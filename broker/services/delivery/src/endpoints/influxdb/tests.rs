@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fleetline_routes::Output;
-use fleetline_routes::setting::{DataRules, Decode};
+use fleetline_routes::setting::Decode;
 use fleetline_types::{PartitionId, TimestampMs};
 use serde_json::{Value, json};
 
@@ -26,13 +26,13 @@ fn selected(fields: &Value) -> Output {
     Output { selected: Some(Bytes::from(fields.to_string())), ..message(&json!({})) }
 }
 
-fn strict(fields: Value) -> LineFormat {
-    LineFormat::new(&setting(fields), DataRules::Strict).unwrap()
+fn format_of(fields: Value) -> LineFormat {
+    LineFormat::new(&setting(fields)).unwrap()
 }
 
 fn line_of(fields: Value, output: &Output) -> Result<String, String> {
-    let mut text = String::new();
-    strict(fields).write(output, &mut text).map(|()| text)
+    let mut lines = Lines::default();
+    format_of(fields).write(output, &mut lines).map(|()| lines.text)
 }
 
 fn time_of(line: &str) -> i64 {
@@ -49,8 +49,8 @@ fn a_body_is_flattened_and_tagged_with_its_sender() {
 #[test]
 fn text_is_escaped_in_every_part_of_the_line() {
     let format = json!({"measurement": "${site}", "tags": ["site", "empty", "absent"], "integers": ["n"]});
-    let fields = json!({"site": "a b,c=d", "empty": "", "n": 3.0, "my note": "\"x\\\nother v=1"});
-    let expected = concat!(r#"a\ b\,c=d,site=a\ b\,c\=d my\ note="\"x\\\nother v=1",n=3i 1000000007"#, "\n");
+    let fields = json!({"site": "a b,c=d", "empty": "", "n": 3.0, "my note": "\"x\\ other v=1"});
+    let expected = concat!(r#"a\ b\,c=d,site=a\ b\,c\=d my\ note="\"x\\ other v=1",n=3i 1000000007"#, "\n");
     assert_eq!(line_of(format, &selected(&fields)).unwrap(), expected);
 }
 
@@ -65,24 +65,34 @@ fn values_keep_their_text_and_none_is_dropped() {
     assert_eq!(line_of(format, &output).unwrap(), expected);
 }
 
+#[test]
+fn a_float_rounds_only_the_fields_that_allow_it() {
+    let line = |floats: &str, fields: &'static str| {
+        line_of(
+            json!({ "floats": [floats] }),
+            &Output { selected: Some(fields.into()), ..message(&json!({})) },
+        )
+    };
+    let long = r#"{"t":"x","v":1767225600123456789}"#;
+    assert!(line("w", long).unwrap_err().contains("a float can't hold"));
+    for floats in ["v", "*"] {
+        assert_eq!(line(floats, long).unwrap(), "telemetry t=\"x\",v=1767225600123456789 1000000007\n");
+    }
+    assert_eq!(line("v", r#"{"v":"2.50"}"#).unwrap(), "telemetry v=2.5 1000000007\n");
+    assert!(line("v", r#"{"v":"unavailable"}"#).unwrap_err().contains("is not a number"));
+}
+
 #[tokio::test]
-async fn lenient_rules_round_and_overwrite_values_instead_of_refusing_them() {
+async fn a_text_is_refused_after_the_database_has_accepted_a_number() {
     let (hub, receiver) = (memory_hub(1, 1), Receiver::start(|_| Response::new(Bytes::new())).await);
-    let context = Context { data_rules: DataRules::Lenient, ..context(&hub, "db") };
-    let fields =
-        json!({ "url": receiver.url, "measurement": "m${$body.version}", "tags": ["version", "site"] });
-    let body = r#"{"version":1.10,"ts":1767225600123456789,"sim":89490200001234567890,"time":1,"time_":2,
-        "color":{"temp":3},"color_temp":4,"on":true}"#;
-    let mut output =
-        Output { enrichments: vec![("site".to_owned(), "b".to_owned())], ..output(7, "pump", body) };
-    output.message.enqueued = TimestampMs(1000);
-    let writer = InfluxWriter::new(&context, &setting(fields)).unwrap();
-    assert_eq!(writer.deliver(batch(&[output])).await, Ok(()));
-    let sim: Value = serde_json::from_str("89490200001234567890").unwrap();
-    let expected = format!(
-        "m1.1,sender=pump,version=1.1 color_temp=3,on=true,sim={sim},time=1,time_=2,ts=1767225600123456789 1000000007\n"
-    );
-    assert_eq!(receiver.take().remove(0).into_body(), expected);
+    let writer = InfluxWriter::new(&context(&hub, "db"), &setting(json!({ "url": receiver.url }))).unwrap();
+    let text = [message(&json!({ "kw": "unavailable" }))];
+    let number =
+        Output { tags: vec![("module".to_owned(), "m".to_owned())], ..message(&json!({ "kw": 1.5 })) };
+    assert_eq!(writer.deliver(batch(&[number])).await, Ok(()));
+    assert!(writer.deliver(batch(&text)).await.unwrap_err().reason().contains(r#""kw" is a text"#));
+    let sent: Vec<Bytes> = receiver.take().into_iter().map(Request::into_body).collect();
+    assert_eq!(sent, ["telemetry,module=m,sender=pump\\ 1 kw=1.5 1000000007\n"]);
 }
 
 #[test]
@@ -139,7 +149,7 @@ fn a_decoded_nan_does_not_make_its_field_a_string() {
         let mixed = Output { decode, ..selected(&fields) };
         assert_eq!(line_of(format.clone(), &mixed).unwrap(), "telemetry,t=Infinity v=1 1000000007\n");
         let alone = Output { decode, ..selected(&json!({"t": "x", "a": "NaN"})) };
-        assert_eq!(strict(format.clone()).inspect(&alone), Err(Unfit::Empty));
+        assert_eq!(format_of(format.clone()).inspect(&alone), Err(Unfit::Empty));
     }
     assert!(line_of(format, &selected(&fields)).unwrap().contains(r#"a="NaN""#));
 }
@@ -158,6 +168,7 @@ fn what_the_protocol_cannot_express_is_refused() {
     for (fields, reason) in [
         (json!({"m": "a", "t": "x\nother v=1", "v": 1}), "control character"),
         (json!({"m": "a", "t": "x\\", "v": 1}), "backslash"),
+        (json!({"m": "a", "v": "x\nother v=1"}), "line break"),
         (json!({"m": "#a", "v": 1}), "starts with #"),
         (json!({"m": "", "v": 1}), "is empty"),
         (json!({"m": "a", "v": null}), "no value"),
@@ -178,7 +189,7 @@ fn what_the_protocol_cannot_express_is_refused() {
 
 #[test]
 fn a_message_without_any_field_is_empty() {
-    let format = strict(json!({"tags": ["device"], "integers": ["kw"]}));
+    let format = format_of(json!({"tags": ["device"], "integers": ["kw"]}));
     let inspect = |fields: Value| format.inspect(&selected(&fields));
     assert_eq!(inspect(json!({"device": "meter", "kw": 1})), Ok(()));
     assert_eq!(inspect(json!({"device": "gate", "kw": null})), Err(Unfit::Empty));
@@ -187,7 +198,7 @@ fn a_message_without_any_field_is_empty() {
 
 #[test]
 fn outputs_of_one_millisecond_get_different_times_in_it() {
-    let format = strict(json!({}));
+    let format = format_of(json!({}));
     let mut output = selected(&json!({"v": 1}));
     let mut times = BTreeSet::new();
     for (partitions, offsets, indexes) in [(1, 2000, 1), (1, 2, 1000), (4, 50, 10)] {
@@ -196,9 +207,9 @@ fn outputs_of_one_millisecond_get_different_times_in_it() {
             output.message.partition = PartitionId(number % partitions);
             output.message.offset.0 = u64::from(999_990 + number / partitions % offsets);
             output.index = number / partitions / offsets;
-            let mut text = String::new();
-            format.write(&output, &mut text).unwrap();
-            assert!(times.insert(time_of(&text)), "{text}");
+            let mut lines = Lines::default();
+            format.write(&output, &mut lines).unwrap();
+            assert!(times.insert(time_of(&lines.text)), "{}", lines.text);
         }
         assert!(times.iter().all(|time| time / 1_000_000 == 1000));
     }
@@ -220,8 +231,9 @@ fn the_time_field_takes_iso_times_and_unix_times() {
         let text = line_of(json!({"timeField": "at"}), &selected(&json!({"v": 1, "at": at}))).unwrap();
         assert_eq!(text, format!("telemetry v=1 {expected}\n"));
     }
-    let lenient = json!({"timeField": "at", "timeRules": "lenient", "integers": ["v"]});
-    let text = line_of(lenient, &selected(&json!({"v": "1", "at": "07/01/2026"}))).unwrap();
+    let local =
+        json!({"timeField": "at", "dateOrder": "monthFirst", "timeZone": "+02:00", "integers": ["v"]});
+    let text = line_of(local, &selected(&json!({"v": "1", "at": "07/01/2026 02:00"}))).unwrap();
     assert_eq!(text, "telemetry v=1i 1782864000000000000\n");
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use fleetline_kafka::{BatchWriter, partition_for_key};
-use fleetline_routes::{Output, Position};
+use fleetline_routes::{Origin, Output, Position};
 
 use crate::destination::Batch;
 
@@ -34,7 +34,8 @@ impl Part {
 pub(super) fn split(batch: Batch<'_>, partitions: usize, accepted: &BTreeMap<usize, Position>) -> Vec<Part> {
     let mut writers: BTreeMap<usize, (BatchWriter, Position)> = BTreeMap::new();
     for output in batch.outputs {
-        let key = Some(&output.message.key()[..]).filter(|key| !key.is_empty());
+        let key = output.message.kafka_parts().key(output.message.key());
+        let key = key.as_deref();
         let partition =
             key.map_or(batch.partition.0 as usize % partitions, |key| partition_for_key(key, partitions));
         if accepted.get(&partition).is_none_or(|last| !last.covers(output)) {
@@ -56,12 +57,16 @@ fn push(writer: &mut BatchWriter, output: &Output, key: Option<&[u8]>) {
     let system: Vec<(String, String)> =
         system.map(|(name, value)| ([HUB_HEADERS, name].concat(), value)).collect();
     let mut properties: Vec<_> =
-        output.properties().map(|(name, value)| (String::from_utf8_lossy(name), value)).collect();
+        output.headers().map(|(name, value)| (String::from_utf8_lossy(name), value)).collect();
     properties.retain(|(name, _)| !name.starts_with(HUB_HEADERS));
 
     let headers = system.iter().map(|(name, value)| (name.as_str(), Some(value.as_bytes())));
-    let headers = headers.chain(properties.iter().map(|(name, value)| (&**name, Some(*value))));
-    let (offset, timestamp) = (writer.count() as i64, output.message.enqueued.0 as i64);
-    let is_added = writer.push(offset, timestamp, key, Some(&output.body()[..]), headers);
+    let headers = headers.chain(properties.iter().map(|(name, value)| (&**name, value.as_deref())));
+    let message = &output.message;
+    // Consumers of a named stream get the producer's timestamp too.
+    let time =
+        if matches!(message.origin, Origin::Stream(_)) { message.record.time } else { message.enqueued };
+    let value = message.kafka_parts().value(output.body());
+    let is_added = writer.push(writer.count() as i64, time.0 as i64, key, value, headers);
     debug_assert!(is_added, "consecutive offsets always fit");
 }

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use fleetline_batch::RecordRef;
+use fleetline_iothub::bag::internal::{KAFKA_KEY, KAFKA_NULL_VALUE, KAFKA_NULLS};
 use fleetline_kafka::*;
-use fleetline_routes::Output;
 use fleetline_routes::setting::{Kafka, SaslMechanism};
+use fleetline_routes::{Origin, Output};
+use fleetline_types::TimestampMs;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -182,6 +185,28 @@ async fn outputs_become_records_in_the_partitions_of_their_keys() {
     assert_eq!(header("fleetline-id"), [b"0-7-0"]);
     assert_eq!(header("fleetline-connectionDeviceId"), [ODD.as_bytes()]);
     assert_eq!(header("site"), [b"north"]);
+}
+
+#[tokio::test]
+async fn a_record_of_a_stream_keeps_its_nulls_its_long_key_and_its_timestamp() {
+    let (brokers, setting) = start().await;
+    let system: [(u8, &[u8]); 2] = [(KAFKA_KEY, ODD.as_bytes()), (KAFKA_NULLS, &[KAFKA_NULL_VALUE, 0])];
+    let properties: [(&[u8], &[u8]); 1] = [(b"none", b"")];
+    let mut deletion = output(0, ODD, "");
+    let record = RecordRef {
+        time: TimestampMs(1000),
+        system: &system,
+        properties: &properties,
+        ..RecordRef::default()
+    };
+    (deletion.message.origin, deletion.message.record) =
+        (Origin::Stream("sites".into()), record.alone().unwrap());
+    assert_eq!(endpoint(&setting).deliver(batch(&[deletion])).await, Ok(()));
+
+    let brokers = brokers.lock();
+    let record = brokers.batches[1][0].records().next().unwrap();
+    assert_eq!((record.key, record.value, record.timestamp), (Some(ODD.as_bytes()), None, 1000));
+    assert!(record.headers.clone().any(|header| header == ("none", None)));
 }
 
 #[tokio::test]

@@ -1,17 +1,17 @@
-//! Rewrites the selected values that PostgreSQL would misread or needlessly refuse for the type of their column (P43).
+//! Rewrites the selected values that PostgreSQL would misread or needlessly refuse for the type of their column (P43). It also
+//! refuses invalid numbers, because the server's error wouldn't name the column.
 //!
 //! Not here: all other conversions, which the server makes from the value's text.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use fleetline_routes::setting::{DataRules, TimeRules};
 use fleetline_routes::{JsonText, Output};
-use fleetline_values::Decimal;
+use fleetline_values::{Decimal, parse_float, parse_integer};
 use tokio_postgres::Client;
 use tokio_postgres::types::{ToSql, Type};
 
-use crate::endpoints::conversion;
+use super::times::{TimeColumn, Times};
 
 /// The type of each column, and the types that it is a domain over or an array of.
 const TYPES: &str = "WITH RECURSIVE typed (name, type, is_array) AS (\
@@ -20,13 +20,15 @@ const TYPES: &str = "WITH RECURSIVE typed (name, type, is_array) AS (\
     FROM typed JOIN pg_type ON pg_type.oid = type WHERE typtype = 'd' OR typcategory = 'A') \
     SELECT name::text, type, is_array FROM typed";
 
+const NO_NUMBER: &str = "it is not a number";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Integer,
+    /// With its number of bits.
+    Integer(u32),
     Float,
     Numeric,
-    Time,
-    Date,
+    Time(TimeColumn),
     Bytes,
 }
 
@@ -35,15 +37,12 @@ enum Kind {
 pub(super) struct Columns {
     /// The columns of numbers, times and bytes, each with whether it is an array.
     kinds: BTreeMap<String, (Kind, bool)>,
-    /// Lenient rules leave bytes to the server.
-    pub(super) data_rules: DataRules,
-    /// Lenient rules leave written times to the server. If both rules are lenient, it also gets numbers that aren't Unix times.
-    time_rules: TimeRules,
+    pub(super) times: Times,
 }
 
 impl Columns {
-    pub(super) fn new(data_rules: DataRules, time_rules: TimeRules) -> Columns {
-        Columns { kinds: BTreeMap::new(), data_rules, time_rules }
+    pub(super) fn new(times: Times) -> Columns {
+        Columns { kinds: BTreeMap::new(), times }
     }
 
     /// Reads the catalog. Each transaction does this, because a table can be altered at any time. `table` must be quoted.
@@ -52,22 +51,25 @@ impl Columns {
         for row in client.query_typed(TYPES, &parameters).await? {
             self.add(row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
         }
-        Ok(())
+        self.times.read_session(client).await
     }
 
     pub(super) fn add(&mut self, name: String, type_oid: u32, is_array: bool) {
         let is_one_of = |types: &[Type]| types.iter().any(|known| known.oid() == type_oid);
-        let kind = if is_one_of(&[Type::INT2, Type::INT4, Type::INT8]) {
-            Kind::Integer
+        let integers = [(Type::INT2, 16), (Type::INT4, 32), (Type::INT8, 64)];
+        let kind = if let Some((_, bits)) = integers.iter().find(|(known, _)| known.oid() == type_oid) {
+            Kind::Integer(*bits)
         } else if is_one_of(&[Type::FLOAT4, Type::FLOAT8]) && !is_array {
             Kind::Float
         } else if type_oid == Type::NUMERIC.oid() && !is_array {
             Kind::Numeric
-        } else if is_one_of(&[Type::TIMESTAMPTZ, Type::TIMESTAMP]) {
-            Kind::Time
+        } else if type_oid == Type::TIMESTAMPTZ.oid() {
+            Kind::Time(TimeColumn::Timestamptz)
+        } else if type_oid == Type::TIMESTAMP.oid() {
+            Kind::Time(TimeColumn::Timestamp)
         } else if type_oid == Type::DATE.oid() {
-            Kind::Date
-        } else if type_oid == Type::BYTEA.oid() && self.data_rules.is_strict() {
+            Kind::Time(TimeColumn::Date)
+        } else if type_oid == Type::BYTEA.oid() {
             Kind::Bytes
         } else {
             return;
@@ -84,11 +86,23 @@ impl Columns {
     /// the column has times or numbers.
     pub(super) fn as_numeric(&self, name: &str, value: &str) -> Option<String> {
         match self.kinds.get(name)? {
-            (Kind::Integer | Kind::Numeric, false) => Some(format!("{value}::numeric")),
+            (Kind::Integer(_) | Kind::Numeric, false) => Some(format!("{value}::numeric")),
             (Kind::Float, false) => Some(format!("{value}::float8::numeric")),
-            (Kind::Time | Kind::Date, false) => Some(format!("extract(epoch FROM {value})::numeric")),
+            (Kind::Time(_), false) => Some(format!("extract(epoch FROM {value})::numeric")),
             _ => None,
         }
+    }
+
+    /// Like [`Columns::as_numeric`], in seconds since 1970. A number counts as a Unix time, whose size tells its unit.
+    pub(super) fn as_seconds(&self, name: &str, value: &str) -> Option<String> {
+        let number = self.as_numeric(name, value)?;
+        if matches!(self.kinds.get(name)?, (Kind::Time(_), _)) {
+            return Some(number);
+        }
+        // Unix times end in the year 2262, in each unit.
+        let units =
+            [0, 3, 6, 9].map(|power| format!("WHEN {number} < 9223372036e{power} THEN {number} / 1e{power}"));
+        Some(format!("CASE {} END", units.join(" ")))
     }
 
     /// The JSON that replaces a selected value of the output, or `None` if the value stays as it is.
@@ -106,11 +120,8 @@ impl Columns {
                 Ok(Some(hex(&output.message.record.body)))
             }
             _ if output.is_binary_body(value) => Err("a binary body needs the type bytea"),
-            Some((Kind::Float | Kind::Numeric, _)) | None => Ok(None),
-            Some((kind, is_array)) if self.data_rules.is_strict() || self.time_rules.is_strict() => {
-                self.rewrite_as(kind, is_array, value)
-            }
-            Some((kind, is_array)) => Ok(self.rewrite_as(kind, is_array, value).unwrap_or_default()),
+            None => Ok(None),
+            Some((kind, is_array)) => self.rewrite_as(kind, is_array, value, output),
         };
         rewritten.map_err(|reason| format!("the column {name:?} can't hold its value: {reason}"))
     }
@@ -120,44 +131,50 @@ impl Columns {
         kind: Kind,
         is_array: bool,
         value: &JsonText,
+        output: &Output,
     ) -> Result<Option<String>, &'static str> {
         if is_array && let Some(elements) = value.elements() {
             let mut rewritten = Vec::new();
             for element in elements {
                 rewritten.push(
-                    self.rewrite_as(kind, is_array, element)?.unwrap_or_else(|| element.as_str().to_owned()),
+                    self.rewrite_as(kind, is_array, element, output)?
+                        .unwrap_or_else(|| element.as_str().to_owned()),
                 );
             }
             return Ok(Some(format!("[{}]", rewritten.join(","))));
         }
         // A text in braces is an array in PostgreSQL's own syntax.
         let Some(text) = value.unquoted().filter(|text| !(is_array && text.starts_with('{'))) else {
-            let is_structure = kind == Kind::Bytes && !is_array && !value.is_null();
-            return Ok(is_structure.then(|| hex(value.as_str().as_bytes())));
+            return match kind {
+                _ if value.is_null() || value.is_string() => Ok(None),
+                Kind::Bytes if !is_array => Ok(Some(hex(value.as_str().as_bytes()))),
+                _ => Err("it is an object or an array"),
+            };
         };
         Ok(match kind {
-            Kind::Integer if text.contains(['.', 'e', 'E']) => {
-                conversion::integer(&text).map(|integer| integer.to_string())
+            Kind::Integer(bits) => {
+                let integer = parse_integer(&text).ok_or("it is not a whole number of 64 bits")?;
+                if !matches!(integer >> (bits - 1), -1 | 0) {
+                    return Err("the number is too large for the column's type");
+                }
+                (value.is_string() || text.contains(['.', 'e', 'E'])).then(|| integer.to_string())
             }
-            Kind::Time | Kind::Date => self.rewrite_time(kind, &text)?,
+            Kind::Float if parse_float(&text).is_none() && !is_non_finite(&text) => return Err(NO_NUMBER),
+            Kind::Numeric if Decimal::parse(&text).is_none() && !is_non_finite(&text) => {
+                return Err(NO_NUMBER);
+            }
+            Kind::Time(column) => Some(self.times.json(column, &text, output)?),
             // The server would take the backslashes of any other text for escapes.
             Kind::Bytes if !text.starts_with("\\x") => Some(hex(text.as_bytes())),
             _ => None,
         })
     }
+}
 
-    /// A time as a JSON string in UTC, so that neither the server's date style nor its time zone matters.
-    fn rewrite_time(&self, kind: Kind, text: &str) -> Result<Option<String>, &'static str> {
-        let is_written = conversion::is_compact_date(text) || Decimal::parse(text.trim()).is_none();
-        if is_written && !self.time_rules.is_strict() {
-            return Ok(None);
-        }
-        let time = conversion::time(text, TimeRules::Strict)?;
-        let is_in_utc = text.ends_with('Z') && text.as_bytes().get(10) == Some(&b'T');
-        // A date column gets the day that the sender has written, which can differ from the day in UTC.
-        let stays = is_in_utc || (is_written && kind == Kind::Date);
-        Ok((!stays).then(|| format!("\"{time}Z\"")))
-    }
+/// Whether the server reads this text as NaN or as an infinity.
+fn is_non_finite(text: &str) -> bool {
+    let word = text.trim().trim_start_matches(['+', '-']);
+    ["nan", "inf", "infinity"].iter().any(|known| known.eq_ignore_ascii_case(word))
 }
 
 /// Bytes as a JSON string in the hex format of `bytea`.

@@ -156,12 +156,12 @@ fn row_of<'a>(
     types: &Columns,
     upsert: Option<&Upsert>,
 ) -> Result<Row<'a>, String> {
-    upsert.map(|upsert| upsert.check_key(object)).transpose()?;
+    upsert.map(|upsert| upsert.check_row(object, &types.times, output)).transpose()?;
     let sender = upsert.is_none().then(|| &output.message.key()[..]);
     let Some(selected) = &output.selected else {
         let body = Body::of(output);
         let mut properties = output.text_properties();
-        if let Some(encoding) = body.encoding(types.data_rules) {
+        if let Some(encoding) = body.encoding() {
             properties.insert(ENCODING_PROPERTY.into(), encoding.into());
         }
         let row = MessageRow {

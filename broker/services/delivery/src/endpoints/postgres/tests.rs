@@ -1,12 +1,12 @@
 //! Statements and rows. The cases `routing.postgres.*` of `jepsen/interop` use a real server.
 
 use bytes::Bytes;
-use fleetline_routes::setting::DataRules;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 
 use super::rows::Rows;
+use super::times::TimeColumn;
 use super::*;
 use crate::testkit::{batch, context, memory_hub, output};
 
@@ -115,16 +115,17 @@ fn values_are_rewritten_only_where_the_server_would_misread_them() {
     for (column, value, expected) in [
         (Type::INT4, "1.0", "1"),
         (Type::INT8, "9007199254740993.0", "9007199254740993"),
-        (Type::INT4, "1.5", "1.5"),
+        (Type::INT2, r#"" -32768 ""#, "-32768"),
+        (Type::FLOAT8, r#""nan""#, r#""nan""#),
         (Type::TEXT, "1.0", "1.0"),
         (Type::TIMESTAMPTZ, "1700000000", r#""2023-11-14T22:13:20Z""#),
         (Type::TIMESTAMP, r#""1700000000123456""#, r#""2023-11-14T22:13:20.123456Z""#),
         (Type::TIMESTAMPTZ, r#""2023-11-14 22:13""#, r#""2023-11-14T22:13:00Z""#),
         (Type::TIMESTAMP, r#""2026-07-01T14:00:00+02:00""#, r#""2026-07-01T12:00:00Z""#),
-        (Type::TIMESTAMP, r#""2026-07-01T12:00:00.0000000Z""#, r#""2026-07-01T12:00:00.0000000Z""#),
+        (Type::TIMESTAMP, r#""2026-07-01T12:00:00,5Z""#, r#""2026-07-01T12:00:00.5Z""#),
         (Type::TIMESTAMPTZ, "20260131", r#""2026-01-31T00:00:00Z""#),
-        (Type::DATE, r#""2026-07-01T00:30:00+02:00""#, r#""2026-07-01T00:30:00+02:00""#),
-        (Type::DATE, "20260131", "20260131"),
+        (Type::DATE, r#""2026-07-01T00:30:00+02:00""#, r#""2026-07-01""#),
+        (Type::DATE, "20260131", r#""2026-01-31""#),
         (Type::BYTEA, r#""a\\\\""#, r#""\\x615c5c""#),
         (Type::BYTEA, r#""\\x00""#, r#""\\x00""#),
         (Type::BYTEA, "null", "null"),
@@ -135,6 +136,18 @@ fn values_are_rewritten_only_where_the_server_would_misread_them() {
     for value in ["0", "120101", "-1700000000", "20260131120000"] {
         let reason = stored(&Type::TIMESTAMPTZ, false, value, b"{}").unwrap_err();
         assert!(reason.contains("not a Unix time"), "{value}: {reason}");
+    }
+    for (column, value) in [
+        (Type::INT4, "1.5"),
+        (Type::INT2, "32768"),
+        (Type::FLOAT8, r#""12,5""#),
+        (Type::NUMERIC, "true"),
+        (Type::INT8, "[1]"),
+    ] {
+        assert!(
+            stored(&column, false, value, b"{}").unwrap_err().starts_with(r#"the column "v""#),
+            "{value}"
+        );
     }
     for column in [Type::TIMESTAMPTZ, Type::DATE] {
         assert!(stored(&column, false, r#""01.07.2026""#, b"{}").unwrap_err().contains("ambiguous"));
@@ -151,29 +164,37 @@ fn a_whole_body_reaches_a_bytea_column_byte_for_byte() {
 }
 
 #[test]
-fn lenient_rules_leave_bytes_and_short_dates_to_the_server_and_mark_no_body() {
-    let mut columns = Columns::new(DataRules::Lenient, TimeRules::Lenient);
-    for (name, column) in [("b", Type::BYTEA), ("d", Type::DATE), ("t", Type::TIMESTAMPTZ)] {
-        columns.add(name.to_owned(), column.oid(), false);
+fn an_endpoint_can_take_the_zone_and_the_date_order_of_its_server() {
+    let setting = json!({ "timeZone": "server", "dateOrder": "server", "localTimestamps": true });
+    let stored = |zone: &str, column: TimeColumn, text: &str| {
+        let mut times = Times::of(&serde_json::from_value(setting.clone()).unwrap()).unwrap();
+        times.set_session(zone, "ISO, DMY");
+        times.json(column, text, &output(0, "a", "")).ok().map(|json| json.replace('"', ""))
+    };
+    for (zone, column, text, expected) in [
+        ("Europe/Berlin", TimeColumn::Timestamptz, "01.07.2026 14:00", Some("2026-07-01T12:00:00Z")),
+        ("Europe/Berlin", TimeColumn::Timestamptz, "86400", None),
+        ("Europe/Berlin", TimeColumn::Timestamp, "2026-07-01T14:00:00+05:00", Some("2026-07-01T14:00:00")),
+        ("+02:00", TimeColumn::Timestamptz, "2026-07-01 14:00", Some("2026-07-01T14:00:00")),
+        ("+02:00", TimeColumn::Timestamptz, "1782864000", Some("2026-07-01T00:00:00Z")),
+    ] {
+        assert_eq!(stored(zone, column, text).as_deref(), expected, "{zone}: {text}");
     }
-    let outputs = [selected(0, "a", r#"{"b":"\\000","d":"260131","t":1700000000}"#), output(1, "a", "text")];
-    let groups = group(&outputs, &columns, None).unwrap().into_iter();
-    let rows: Vec<Value> = groups.map(|rows| serde_json::from_str(&rows.into_json()).unwrap()).collect();
-    assert_eq!(rows[0], json!([{"b": "\\000", "d": "260131", "t": "2023-11-14T22:13:20Z"}]));
-    assert_eq!(rows[1][0]["properties"], json!({}));
 }
 
 #[test]
-fn lenient_time_rules_leave_written_times_to_the_server() {
-    let mut columns = Columns::new(DataRules::Strict, TimeRules::Lenient);
-    columns.add("t".to_owned(), Type::TIMESTAMP.oid(), false);
-    let stored = |fields| {
-        group(&[selected(0, "a", fields)], &columns, None).ok().map(|mut rows| rows.remove(0).into_json())
+fn an_upsert_refuses_a_time_that_is_more_than_a_day_ahead() {
+    let setting =
+        Postgres { upsert_key: vec!["k".to_owned()], time_field: "t".to_owned(), ..Postgres::default() };
+    let (upsert, now_ms) = (Upsert::of(&setting), output(0, "a", "").message.enqueued.0);
+    let is_refused = |time: Value| {
+        let output =
+            Output { selected: Some(json!({ "k": 1, "t": time }).to_string().into()), ..output(0, "a", "") };
+        group(&[output], &Columns::default(), upsert.as_ref()).is_err()
     };
-    for fields in [r#"{"t":"07/01/2026"}"#, r#"{"t":"2026-07-01 12:00"}"#, r#"{"t":20260701}"#] {
-        assert_eq!(stored(fields), Some(format!("[{fields}]")));
-    }
-    assert_eq!(stored(r#"{"t":86400}"#), None);
+    let day_ms = 86_400_000;
+    assert_eq!([json!(now_ms + day_ms), json!(7), json!("2001-01-01")].map(is_refused), [false; 3]);
+    assert_eq!([json!(now_ms + day_ms + 1), json!("2036-01-01T00:00:00Z")].map(is_refused), [true; 2]);
 }
 
 #[test]

@@ -11,17 +11,21 @@
 //! | Seven for each written column | Its entry: the ID of the column, and the stamp of its value. They are sorted by ID. |
 //!
 //! Invariant: no message replaces a value with a later stamp, whatever the order, the batches and the repeats of delivery are.
+//! A stamp that a wrong clock has made doesn't count: such a message is refused, and such a stored row is replaced.
 
 use fleetline_routes::setting::{Postgres, VERSION_COLUMN};
 use fleetline_routes::{JsonText, Output};
 
 use super::columns::Columns;
 use super::quote;
+use super::times::Times;
 
 /// No stamp is earlier, and all IDs of columns are smaller than its first element.
 const EARLIEST: &str = "'{-4000000000000000000,0,0,0,0,0}'::bigint[]";
 /// The version of a row that someone else has written.
 const NO_VERSION: &str = "'{0,0,0,0}'";
+/// A time that is more than this after its enqueued time comes from a wrong clock. A day covers local times that are sent as UTC.
+const AHEAD_SECONDS_MAX: u64 = 24 * 60 * 60;
 
 /// The key of a table with the latest values.
 pub(crate) struct Upsert {
@@ -57,12 +61,42 @@ impl Upsert {
     }
 
     /// Checks that a selected object has its key and its time. A null would match no row, and add a new row each time.
-    pub(crate) fn check_key(&self, selected: Option<&JsonText>) -> Result<(), String> {
+    fn check_key(&self, selected: Option<&JsonText>) -> Result<(), String> {
         let is_missing = |name: &&String| {
             selected.and_then(|selected| selected.member(name)).is_none_or(JsonText::is_null)
         };
         let missing = self.time.iter().chain(&self.key).find(is_missing);
         missing.map_or(Ok(()), |name| Err(format!("the message has no value for the column {name:?}")))
+    }
+
+    /// Checks the key and the time of an output's selected object. A time in the future would keep all later messages from its row.
+    pub(crate) fn check_row(
+        &self,
+        selected: Option<&JsonText>,
+        times: &Times,
+        output: &Output,
+    ) -> Result<(), String> {
+        self.check_key(selected)?;
+        let Some(name) = &self.time else { return Ok(()) };
+        // The column can also hold a counter, which isn't a time.
+        let time = selected.and_then(|selected| times.read(&selected.member(name)?.unquoted()?, output).ok());
+        let latest_ms = output.message.enqueued.0 + AHEAD_SECONDS_MAX * 1000;
+        match time.filter(|time| time.unix_ms().is_some_and(|time_ms| time_ms > latest_ms)) {
+            Some(time) => Err(format!(
+                "the column {name:?} has the time {}Z, which is more than a day after the message arrived: correct the sender's clock",
+                time.utc
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// An SQL condition: the stored row has a time that [`Upsert::check_row`] refuses. Earlier releases have stored such rows.
+    fn has_wrong_clock(&self, types: &Columns) -> Option<String> {
+        let name = self.time.as_ref()?;
+        let seconds = types.as_seconds(name, &format!("stored.{}", quote(name)))?;
+        Some(format!(
+            "({seconds} > nullif(stored.{VERSION_COLUMN}[1], 0) / 1e3 + {AHEAD_SECONDS_MAX}) IS TRUE"
+        ))
     }
 
     /// The first two elements of a stamp, for the row with this alias. `None` if the type of the time column has no such form.
@@ -108,6 +142,10 @@ impl Upsert {
         // A row that someone else has written has no version, and the comparison is then null.
         let is_newest =
             format!("(({}) > ({})) IS NOT TRUE", order("stored").join(", "), order("excluded").join(", "));
+        let is_newest = match self.has_wrong_clock(types) {
+            Some(is_wrong) => format!("({is_newest} OR {is_wrong})"),
+            None => is_newest,
+        };
         let stored_version = format!("coalesce(stored.{version}[1:4], {NO_VERSION})");
         let earlier_stamp = format!(
             "CASE WHEN cardinality(stored.{version}) > 4 THEN stored.{version}[5:10] ELSE {} || {stored_version} END",

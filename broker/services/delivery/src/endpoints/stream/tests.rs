@@ -150,7 +150,12 @@ async fn a_loop_ends_after_three_copies() {
     for offset in 1..6 {
         let newest =
             with_record(offset, Origin::Stream("copies".into()), hub.records_in(partition).pop().unwrap());
-        destination.deliver(batch(&[newest])).await.unwrap();
+        let outcome = destination.deliver(batch(&[newest])).await;
+        assert_eq!(
+            matches!(outcome, Err(Failure::Refused { index: Some(0), .. })),
+            offset >= 3,
+            "{outcome:?}"
+        );
     }
     assert_eq!(bodies(&hub, partition), ["a"; 3]);
 }

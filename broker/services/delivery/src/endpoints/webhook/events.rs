@@ -1,7 +1,7 @@
 //! Encodes outputs as the body of a webhook's request: plain JSON, CloudEvents 1.0 or Event Grid's schema.
 
 use fleetline_hub::grid::{HUB_DATA_VERSION, event_data, event_type, guid_of};
-use fleetline_routes::grid::message_data_by;
+use fleetline_routes::grid::message_data;
 use fleetline_routes::setting::{Source, Webhook, WebhookFormat};
 use fleetline_routes::{Origin, Output};
 use fleetline_types::utc::format_time;
@@ -166,7 +166,7 @@ impl<'a> Encoder<'a> {
         let data = if is_hub_event && output.selected.is_none() {
             to_raw_value(&event_data(&self.host, &message.record))?
         } else {
-            to_raw_value(&message_data_by(output, self.context.data_rules))?
+            to_raw_value(&message_data(output))?
         };
         let subject = match message.sender() {
             Some((device, module)) if module.is_empty() => format!("devices/{device}"),

@@ -1,0 +1,115 @@
+//! The options of an endpoint that change its outputs, and the tags that keep InfluxDB's points apart.
+
+use fleetline_batch::limits::PROPERTY_BYTES_MAX;
+use fleetline_iothub::bag::internal::KAFKA_HEADER_REST;
+
+use super::*;
+use crate::{Aggregation, Window};
+
+fn rules_of(mut route: Value, endpoint: &Value) -> Rules {
+    route["name"] = json!("r");
+    route["endpointNames"] = json!(["e"]);
+    rules(json!({ "routes": [route], "endpoints": { "e": endpoint } }), "e")
+}
+
+fn influx(tags: &[&str]) -> Value {
+    json!({ "kind": "influxdb", "timeField": "t", "tags": tags })
+}
+
+/// The added tags of each output.
+fn tags(outputs: &[Output]) -> Vec<String> {
+    let of = |output: &Output| {
+        output.tags.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>()
+    };
+    outputs.iter().map(|output| of(output).join(" ")).collect()
+}
+
+#[test]
+fn a_body_that_is_not_json_has_no_fields_if_the_endpoint_allows_it() {
+    let delivered = |route: Value| {
+        [false, true].map(|is_allowed| {
+            let rules = rules_of(route.clone(), &json!({ "kind": "webhook", "allowNonJson": is_allowed }));
+            let outputs = evaluate(&rules, &from_device(&[], &[("level", "high")], b"door open")).0;
+            let shown = |output: &Output| match output.defect {
+                Some(_) => "dead letter".to_owned(),
+                None => String::from_utf8_lossy(output.body()).into_owned(),
+            };
+            outputs.iter().map(shown).collect::<String>()
+        })
+    };
+    assert_eq!(delivered(json!({ "select": "level, $body.temp" })), ["dead letter", r#"{"level":"high"}"#]);
+    assert_eq!(delivered(json!({ "each": "$body.list", "select": "$item AS n" })), ["dead letter", ""]);
+}
+
+#[test]
+fn a_point_names_its_sender_unless_a_tag_does() {
+    let body = r#"{"t":1782864000,"site":"b","id":"pump"}"#;
+    let of_module = from_device(&[(SystemProperty::ConnectionModuleId, "m")], &[], body.as_bytes());
+    let (device, topic) = (telemetry(body), published("meter/a\\b/7", body));
+    let without_sender = json!({ "kind": "influxdb", "timeField": "t", "senderTag": false });
+    for (message, select, endpoint, expected) in [
+        (&device, "$connectionDeviceId AS d", influx(&[]), "sender=pump"),
+        (&device, "$connectionDeviceId AS d, $body.site", influx(&["site"]), "sender=pump"),
+        (&device, "$connectionDeviceId AS d, $body.site", influx(&["site", "d"]), ""),
+        (&device, "$body.id", influx(&["id"]), "sender=pump"),
+        (&device, "$body.id AS sender", influx(&[]), "sender_=pump"),
+        (&device, "$body.site", without_sender, ""),
+        (&device, "$body.site", json!({ "kind": "influxdb" }), ""),
+        (&of_module, "$connectionDeviceId AS d", influx(&["d"]), "module=m"),
+        (&topic, "$topic[1] AS a, $topic[2] AS b", influx(&["a", "b"]), ""),
+        (&topic, "$topic[2] AS b", influx(&["b"]), "sender=meter/a%5Cb/7"),
+    ] {
+        let mut route = json!({ "select": format!("$body.t, {select}") });
+        if message.origin == Origin::Topics {
+            (route["source"], route["filter"]) = (json!("Topics"), json!("meter/+/#"));
+        }
+        assert_eq!(
+            tags(&evaluate(&rules_of(route, &endpoint), message).0),
+            [expected],
+            "{select}: {endpoint}"
+        );
+    }
+}
+
+#[test]
+fn only_items_that_would_overwrite_a_value_are_numbered() {
+    let route =
+        json!({ "each": "$body.list", "select": "$connectionDeviceId AS d, $item.t, $item.v, $item.of" });
+    let list = json!([
+        { "t": 1, "v": 1 }, { "t": 2, "v": 2 }, { "t": 1, "v": 3 }, { "t": 1, "v": 4 }, { "t": 2, "v": 2 },
+        { "t": 1, "v": 5, "of": { "id": "x" } }, { "v": 6 }, { "v": 7 },
+    ]);
+    let message = telemetry(&json!({ "list": list }).to_string());
+    let outputs = evaluate(&rules_of(route, &influx(&["d", "of_id"])), &message).0;
+    assert_eq!(tags(&outputs), ["", "", "item=1", "item=2", "", "", "", ""]);
+    let stored: Output = serde_json::from_value(json!(outputs[2])).unwrap();
+    assert_eq!(stored.tags, outputs[2].tags);
+}
+
+#[test]
+fn the_result_of_a_window_names_its_group_unless_a_tag_does() {
+    let select = "$connectionDeviceId AS d, $windowStart AS t, $item.name, AVG($item.v) AS v";
+    let route = json!({ "window": "10s", "each": "$body.list", "groupBy": "$item.name", "select": select });
+    let message = telemetry(r#"{"list":[{"name":"a","v":1},{"name":"b","v":1},{"v":1}]}"#);
+    for (labels, expected) in [(&["d"][..], ["group=a", "group=b", ""]), (&["d", "name"], [""; 3])] {
+        let (rules, inputs) = (rules_of(route.clone(), &influx(labels)), Inputs::default());
+        let window = Window::at(message.enqueued, 10_000);
+        let (mut aggregation, mut outputs) = (Aggregation::new(window, usize::MAX), Vec::new());
+        aggregation.add(&rules, &message, inputs, true);
+        let results = aggregation.finish().0;
+        window.append_outputs(&rules, &message, inputs, &results, &mut outputs);
+        assert_eq!(tags(&outputs), expected);
+    }
+}
+
+#[test]
+fn a_long_kafka_header_is_read_whole() {
+    let first = vec![b'x'; PROPERTY_BYTES_MAX];
+    let system: [(u8, &[u8]); 1] = [(KAFKA_HEADER_REST, b"\x01yz")];
+    let properties: [(&[u8], &[u8]); 2] = [(b"short", b"a"), (b"trace", &first)];
+    let record = RecordRef { system: &system, properties: &properties, ..RecordRef::default() };
+    let output = Output::new(message(Origin::Stream("ledger".into()), &record));
+    let whole = "x".repeat(PROPERTY_BYTES_MAX) + "yz";
+    assert!(output.to_json()["properties"] == json!({ "short": "a", "trace": whole }));
+    assert!(output.message.property("trace").is_some_and(|value| value == whole));
+}
