@@ -17,6 +17,8 @@ oldest_tested=0.2.0
 first_with_rolling_upgrade=0.5.0
 # jepsen/interop/upgrade.py needs routes and Kafka.
 first_with_routes=0.3.0
+# jepsen/interop/upgrade_endpoints.py sets dataRules and timeRules.
+last_with_lenient_endpoints=0.5.0
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/fleetline-releases
 old=${FLEETLINE_OLD_BIN:+$(realpath -e "$FLEETLINE_OLD_BIN")}
 archives=${FLEETLINE_RELEASES:+$(realpath -e "$FLEETLINE_RELEASES")}
@@ -79,8 +81,13 @@ upgrade_from() {
   if [ "$method" != rolling ]; then return; fi
   echo "== policies, IP rules, CAs, OIDC groups and a hub file in an upgrade from $1"
   target/interop/venv/bin/python jepsen/interop/upgrade_access.py "$1" "$binary" "${CARGO_TARGET_DIR:-target}/debug/fleetline"
-  echo "== the waiting senders of a mixed fleet in an upgrade from $1"
   .ci/setup.sh '/usr/lib/postgresql/*/bin/initdb:postgresql'
+  if [ "$1" = "$last_with_lenient_endpoints" ]; then
+    echo "== lenient endpoints of PostgreSQL, InfluxDB and Parquet in an upgrade from $1"
+    jepsen/interop/setup.sh upgrade
+    target/interop/venv/bin/python jepsen/interop/upgrade_endpoints.py "$1" "$binary" "${CARGO_TARGET_DIR:-target}/debug/fleetline"
+  fi
+  echo "== the waiting senders of a mixed fleet in an upgrade from $1"
   .ci/cargo build --quiet -p fleetline-jepsen --bins
   "${CARGO_TARGET_DIR:-target}/debug/fleetline-jepsen" routes --mixed-fleet --no-time-limits --devices 120 --seconds 50 --every 5 --upgrade-from "$binary"
 }

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Installs the tools and the pinned packages of the interop cases into target/interop: setup.sh [test|all|wasm|release]
+# Installs the tools and the pinned packages of the interop cases into target/interop: setup.sh [test|upgrade|all|wasm|release]
 # With a second argument `--system`, it installs only the Debian packages, which may ask for a password.
 #
 # A tier includes the tiers before it, and the default is `release`. harness/tiers.py assigns the cases to tiers. The
 # functions install_test, install_all and install_release, at the end of this file, list what each tier adds.
 # `wasm` is the tier `all` and the WebAssembly functions of the tier `release`.
+# `upgrade` is the tier `test`, and InfluxDB and the readers of files for upgrade_endpoints.py.
 # Anything that is already installed is reused.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -277,7 +278,7 @@ finish_jobs() {
 
 system_packages() {
   local needs=(node:nodejs npm:npm openssl:openssl curl:curl ps:procps)
-  if [ "$tier" != test ]; then
+  if [ "$tier" != test ] && [ "$tier" != upgrade ]; then
     needs+=(mosquitto_pub:mosquitto-clients mosquitto:mosquitto kcat:kcat
       chromium-headless-shell:chromium-headless-shell swtpm:swtpm
       '/usr/lib/postgresql/*/bin/initdb:postgresql' javac:default-jdk-headless mvn:maven go:golang
@@ -291,6 +292,12 @@ install_test() {
   job node_packages node "$test_node_pins"
   job node_packages realtime "$test_realtime_pins"
   job env WORKER_LANGUAGES=python,node broker/services/workers/setup.sh >&2
+  finish_jobs
+}
+
+install_upgrade() {
+  job python_packages file-readers "$file_reader_pins"
+  job jepsen/interop/unpack.sh "$home/influxdb" influxdb
   finish_jobs
 }
 
@@ -340,7 +347,7 @@ install_release() {
   WASM=1 examples/flights/prepare.sh >&2
 }
 
-[[ $tier =~ ^(test|all|wasm|release)$ ]] || { echo "usage: setup.sh [test|all|wasm|release] [--system]" >&2; exit 64; }
+[[ $tier =~ ^(test|upgrade|all|wasm|release)$ ]] || { echo "usage: setup.sh [test|upgrade|all|wasm|release] [--system]" >&2; exit 64; }
 system_packages
 if [ "${2:-}" = --system ]; then exit 0; fi
 remove_outdated_environments
@@ -348,6 +355,7 @@ failures=$(mktemp)
 trap 'rm -f "$failures"' EXIT
 case $tier in
   test) install_test ;;
+  upgrade) install_test; install_upgrade ;;
   all) install_test; install_all ;;
   wasm) install_test; install_all; wasm_app ;;
   release) install_test; install_all; install_release ;;
