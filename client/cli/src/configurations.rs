@@ -176,33 +176,49 @@ async fn apply(rest: &mut Rest, args: &ApplyArgs) -> Result<String, CliError> {
         configuration[field].as_str().ok_or_else(missing)
     };
     let id = required("id", "--id")?;
+    check_metrics(rest, &configuration["metrics"]["queries"]).await?;
     preview_target(rest, required("targetCondition", "--where")?, &configuration["content"], args.yes)
         .await?;
-    warn_about_metrics(rest, &configuration["metrics"]["queries"]).await?;
-    let put = call(Method::PUT, id).json(&configuration);
+    let put = call(Method::PUT, id);
     let (put, verb) = match rest.find(call(Method::GET, id)).await? {
-        Some(old) => (put.if_match(old.json()?["etag"].as_str().unwrap_or("*"))?, "updated"),
-        None => (put, "created"),
+        Some(old) => {
+            let old = old.json()?;
+            let put = put.json(&with_kept_fields(configuration.clone(), &old));
+            (put.if_match(old["etag"].as_str().unwrap_or("*"))?, "updated")
+        }
+        None => (put.json(&configuration), "created"),
     };
     rest.call(put).await?;
     Ok(format!("{verb} the configuration {id}"))
 }
 
+/// Adds the stored values of the fields that an update omits, because Azure's request would reset them.
+fn with_kept_fields(mut configuration: Value, stored: &Value) -> Value {
+    let metrics = json!({ "queries": stored["metrics"]["queries"] });
+    for (name, value) in
+        [("priority", &stored["priority"]), ("labels", &stored["labels"]), ("metrics", &metrics)]
+    {
+        if configuration[name].is_null() && !stored[name].is_null() {
+            configuration[name] = value.clone();
+        }
+    }
+    configuration
+}
+
 /// The hub stores an invalid metric without a complaint, as Azure IoT Hub does.
-async fn warn_about_metrics(rest: &mut Rest, queries: &Value) -> Result<(), CliError> {
+async fn check_metrics(rest: &mut Rest, queries: &Value) -> Result<(), CliError> {
     if queries.as_object().is_none_or(|queries| queries.is_empty()) {
         return Ok(());
     }
     let check = Call::new(Method::POST, &["configurations", "testQueries"])
         .json(&json!({ "customMetricQueries": queries }));
     let errors = rest.call(check.reads()).await?.json()?;
-    for (name, error) in errors["customMetricQueryErrors"].as_object().into_iter().flatten() {
-        progress!(
-            "warning: the metric {name:?} is invalid, and will have no result: {}",
-            cell_or_dash(error)
-        );
+    match errors["customMetricQueryErrors"].as_object().and_then(|errors| errors.iter().next()) {
+        Some((name, error)) => {
+            Err(CliError::Usage(format!("the metric {name:?} is invalid: {}", cell_or_dash(error))))
+        }
+        None => Ok(()),
     }
-    Ok(())
 }
 
 /// Shows the twins that a target matches, and asks if they are many.
@@ -313,6 +329,14 @@ mod tests {
         ] {
             assert!(parse(text).unwrap_err().contains(expected), "{text}");
         }
+    }
+
+    #[test]
+    fn an_update_keeps_the_fields_that_it_omits() {
+        let metrics = json!({"queries": {"on": "SELECT"}, "results": {"on": 1}});
+        let stored = json!({"priority": 10, "labels": {"a": "b"}, "metrics": metrics});
+        let expected = json!({"priority": 10, "labels": {}, "metrics": {"queries": {"on": "SELECT"}}});
+        assert_eq!(with_kept_fields(json!({"labels": {}}), &stored), expected);
     }
 
     #[test]

@@ -170,7 +170,9 @@ The file has the format of Azure IoT Hub's devices.txt: one JSON object on each 
   fleetline device import devices.txt --yes
       Creates the identities, and overwrites those that exist. If any line is invalid, nothing changes.
   fleetline device import batch-7.csv
-      Reads a list with the columns deviceId, primaryKey, thumbprint or tags.NAME. Only deviceId is required.")]
+      Reads a list with the columns deviceId, primaryKey, thumbprint, tags.NAME or desired.NAME. Other values stay unchanged.
+  fleetline device import delivery.csv --column 'Serial number=deviceId' --column 'Lot=tags.batch'
+      Reads a list with a manufacturer's headers.")]
     Import(ImportArgs),
     /// Shows why a device is offline, when it last sent a message, and its active alarms.
     #[command(after_help = "Example: fleetline device health boiler-7

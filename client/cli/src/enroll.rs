@@ -295,7 +295,9 @@ impl Fields {
         if let Some(edge) = self.edge {
             enrollment["capabilities"]["iotEdge"] = edge.into();
         }
-        if let Some(resets) = self.reset_twin {
+        // An enrollment that keeps its hub resets no twin, so `false` leaves it as it is.
+        let keeps_hub = enrollment["reprovisionPolicy"]["updateHubAssignment"] == false;
+        if let Some(resets) = self.reset_twin.filter(|resets| *resets || !keeps_hub) {
             enrollment["reprovisionPolicy"] =
                 json!({ "updateHubAssignment": true, "migrateDeviceData": !resets });
         }

@@ -676,7 +676,7 @@ async fn logs(
         call = call.query("function", function);
     }
     if !args.follow {
-        let answer = rest.call(call).await?.json()?;
+        let answer = crate::pages::single(rest, call).await?;
         if !format.print_json(&answer["lines"]) {
             answer["lines"].as_array().into_iter().flatten().for_each(|line| out(show::log_line(line)));
         }

@@ -224,7 +224,7 @@ async fn execute(
 
 /// A line for each device, the highest rate first.
 async fn top_senders(rest: &mut Rest, format: Format) -> Result<String, CliError> {
-    let found = rest.call(Call::new(Method::GET, &["hub", "loudest"])).await?.json()?;
+    let found = crate::pages::single(rest, Call::new(Method::GET, &["hub", "loudest"])).await?;
     if format.is_json() {
         return Ok(found.to_string());
     }
@@ -372,6 +372,13 @@ fn wanted(args: &SetArgs, stored: &Value, version: u64) -> Result<Value, CliErro
     {
         value = whole(file)?;
         check_version(setting, &mut value, version)?;
+        if setting.name == ROUTING.name {
+            // The file can be an export of an earlier release.
+            let stored = fleetline_settings::migration::todays_form(setting.name, stored);
+            for edit in fleetline_settings::migration::read_section(setting.name, &mut value, &|_| stored.clone()) {
+                progress!("hint: {} is outdated: {}", escape::line(&edit.place), escape::line(&edit.text));
+            }
+        }
         for name in setting.compatibility_switches() {
             if let (Some(fields), Some(kept)) = (value.as_object_mut(), stored.get(&name)) {
                 fields.entry(name).or_insert_with(|| kept.clone());
@@ -402,6 +409,13 @@ fn wanted(args: &SetArgs, stored: &Value, version: u64) -> Result<Value, CliErro
         let removed = parent.and_then(Value::as_object_mut).and_then(|fields| fields.remove(last));
         if removed.is_none() {
             return Err(CliError::Failed(format!("{} has no {part}", setting.documented_name())));
+        }
+        // An endpoint would keep an omitted option.
+        if let Some(default) = fleetline_settings::definitions::routing::option_default(last)
+            && setting.name == ROUTING.name
+            && matches!(way, [list, _] if list == "endpoints")
+        {
+            put(&mut value, &names, default);
         }
     }
     Ok(value)

@@ -58,6 +58,7 @@ mod named_contexts;
 mod named_streams;
 pub mod output;
 mod package_paths;
+mod pages;
 #[cfg(test)]
 mod parsed_args;
 mod permissions;

@@ -23,6 +23,7 @@ use self::rules::MqttRuleCommand;
 use crate::history::{self, HistoryArgs, Subject};
 use crate::hub::HubArgs;
 use crate::output::{Details, Format};
+use crate::pages::{self, Continuation, Pages};
 use crate::rest::{Call, Rest};
 use crate::{CliError, ContextArgs};
 
@@ -49,7 +50,7 @@ or changes. Without --acl, a new client may publish and subscribe only below cli
     Import(ImportArgs),
     /// Lists sessions, with their connection state, their backlog and their subscriptions.
     Sessions {
-        /// Start at this client ID. A list has up to 1,000 rows.
+        /// Start at this client ID.
         #[arg(long, value_name = "CLIENT", default_value = "")]
         from: String,
     },
@@ -143,22 +144,21 @@ pub(crate) async fn run(context: &ContextArgs, args: MqttArgs, format: Format) -
 
 /// Prints all retained messages that match a filter, page by page.
 async fn list_retained(rest: &mut Rest, filter: &str, format: Format) -> Result<(), CliError> {
-    let first = || Call::new(Method::GET, &["hub", "mqtt", "retained"]).query("filter", filter);
-    let mut next = Some(first());
-    while let Some(call) = next.take() {
-        for row in rest.call(call).await?.json()?.as_array().into_iter().flatten() {
+    let call = Call::new(Method::GET, &["hub", "mqtt", "retained"]).query("filter", filter);
+    let mut pages = Pages::new(call, "continuation", Continuation::LastRow);
+    while let Some(page) = pages.next(rest).await? {
+        for row in &page.rows {
             let text = |name: &str| escape::line(row[name].as_str().unwrap_or_default());
             if !format.print_json(row) {
                 say!("{} {}", text("topic"), text("payload"));
             }
-            next = row["continuation"].as_str().map(|place| first().query("continuation", place));
         }
     }
     Ok(())
 }
 
 async fn slow(rest: &mut Rest, format: Format) -> Result<(), CliError> {
-    let rows = rest.call(Call::new(Method::GET, &["hub", "mqtt", "slow"])).await?.json()?;
+    let rows = pages::single(rest, Call::new(Method::GET, &["hub", "mqtt", "slow"])).await?;
     if format.print_json(&rows) {
         return Ok(());
     }

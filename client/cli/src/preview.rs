@@ -5,11 +5,11 @@ use std::io::{IsTerminal, Write};
 use fleetline_query::{Filter, Table};
 use fleetline_saved::escape;
 use fleetline_updates::plan::Rate;
-use http::Method;
-use serde_json::{Value, json};
+use futures::TryStreamExt;
+use serde_json::Value;
 
 use crate::CliError;
-use crate::rest::{Call, Rest};
+use crate::rest::Rest;
 
 /// A command asks before it changes more devices than this.
 const UNASKED_MAX: u64 = 1000;
@@ -85,11 +85,10 @@ async fn describe(rest: &mut Rest, source: &str, condition: &str) -> Result<(u64
     Ok((count, text))
 }
 
-/// The first page of a query.
+/// All rows of a query. A slow query can have empty pages before its rows.
 pub(crate) async fn rows(rest: &mut Rest, query: &str) -> Result<Value, CliError> {
-    rest.call(Call::new(Method::POST, &["devices", "query"]).reads().json(&json!({ "query": query })))
-        .await?
-        .json()
+    let rows: Vec<Value> = rest.client().query::<Value>(query).try_collect().await?;
+    Ok(rows.into())
 }
 
 /// The device or module of a row.
@@ -130,6 +129,13 @@ mod tests {
         ] {
             assert_eq!(hub.asked().await.json()["query"], query);
         }
+    }
+
+    #[tokio::test]
+    async fn rows_behind_an_empty_page_are_found() {
+        let empty = fake_response(200, "[]").with("x-ms-continuation", "t");
+        let hub = FakeHub::start(vec![empty, fake_response(200, "[7]")]).await;
+        assert_eq!(rows(&mut hub.rest(), "SELECT").await.unwrap().to_string(), "[7]");
     }
 
     #[test]

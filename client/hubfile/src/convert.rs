@@ -25,6 +25,9 @@ pub(crate) fn convert(node: &mut Node, schema: &Value, errors: &mut Vec<FileErro
                 let declared = schema["properties"].get(name).or(schema.get("additionalProperties"));
                 // The members of a free-form object are as secret as the object.
                 let inherited = if schema["writeOnly"] == true { schema } else { &Value::Null };
+                if name == "tags" && declared.is_some() {
+                    refuse_versions(value, errors);
+                }
                 object.insert(name.clone(), convert(value, declared.unwrap_or(inherited), errors));
             }
             object.into()
@@ -34,6 +37,23 @@ pub(crate) fn convert(node: &mut Node, schema: &Value, errors: &mut Vec<FileErro
             node.content = Content::Invalid;
             Value::Null
         }),
+    }
+}
+
+/// Tags are labels that conditions compare, so a version like `1.10` must not silently become the number 1.1.
+fn refuse_versions(node: &mut Node, errors: &mut Vec<FileError>) {
+    match &mut node.content {
+        Content::List(items) => items.iter_mut().for_each(|item| refuse_versions(item, errors)),
+        Content::Map(entries) => entries.values_mut().for_each(|value| refuse_versions(value, errors)),
+        Content::Scalar(text, Origin::Plain) => {
+            let loses_zeros = |(_, fraction): (&str, &str)| fraction.len() > 1 && fraction.ends_with('0');
+            if text.split_once('.').is_some_and(loses_zeros) && text.parse::<Number>().is_ok() {
+                let text = "as a number, this tag would lose its last zero: put a version in quotes, or remove the zero";
+                errors.push(FileError::new(node.line, text));
+                node.content = Content::Invalid;
+            }
+        }
+        Content::Scalar(..) | Content::Invalid => {}
     }
 }
 

@@ -67,7 +67,7 @@ fn free_values_have_the_types_of_json() {
         sections("devices: {a: {edge: yes, tags: {a: [1, -2.5, True, NO, '3', !!str 4, 1.2.3, nan], b: ~}}}");
     let tags = json!({"a": [1, -2.5, true, "NO", "3", "4", "1.2.3", "nan"], "b": null});
     assert_eq!(found["devices"]["a"], json!({"edge": true, "tags": tags}));
-    for ambiguous in ["007", "+4930123", ".5", "0x1F", "12e3456", "89014103211118510720"] {
+    for ambiguous in ["007", "1.10", "+4930123", ".5", "0x1F", "12e3456", "89014103211118510720"] {
         check_errors(&format!("devices:\n  a:\n    tags:\n      serial: {ambiguous}"), &[(4, "in quotes")]);
     }
 }

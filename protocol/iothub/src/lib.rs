@@ -14,6 +14,7 @@
 //! Not here: authorization, twin documents (`broker/state/twins`), and MQTT and AMQP framing.
 #![deny(missing_docs)]
 
+pub mod access_fields;
 pub mod bag;
 pub mod connection_string;
 pub mod errors;

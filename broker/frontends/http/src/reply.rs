@@ -9,7 +9,7 @@ use crate::request_header_case::Spellings;
 
 pub(super) use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::reply::header_value;
-pub(super) use fleetline_hub::http::reply::{JSON, empty, no_body, put, text};
+pub(super) use fleetline_hub::http::reply::{JSON, empty, mark_incomplete, no_body, put, text};
 
 /// A response, or an error.
 pub(super) type Answer = Result<Response<Body>, RestError>;

@@ -133,8 +133,10 @@ pub fn operation(item: ExportImportDevice, new_key: impl Fn() -> String) -> Resu
     let mode = item.import_mode.unwrap_or(ImportMode::CreateOrUpdate);
     let condition = match mode {
         ImportMode::Create => Condition::absent(),
-        ImportMode::CreateOrUpdate => Condition::upsert(),
-        ImportMode::Update | ImportMode::Delete | ImportMode::UpdateTwin => Condition::any(),
+        ImportMode::CreateOrUpdate | ImportMode::CreateOrMerge => Condition::upsert(),
+        ImportMode::Update | ImportMode::Merge | ImportMode::Delete | ImportMode::UpdateTwin => {
+            Condition::any()
+        }
         ImportMode::UpdateIfMatchETag
         | ImportMode::CreateOrUpdateIfMatchETag
         | ImportMode::DeleteIfMatchETag => if_match("eTag", item.etag.as_deref(), parse_etag)?,

@@ -69,6 +69,14 @@ pub fn put(response: &mut Response<Body>, name: &str, value: &str) {
     }
 }
 
+/// Marks a list that lacks rows, if its body has no place for that. The CLI and the console show the causes. Without causes, nothing changes.
+pub fn mark_incomplete(response: &mut Response<Body>, causes: impl IntoIterator<Item = String>) {
+    let causes: Vec<String> = causes.into_iter().collect();
+    if !causes.is_empty() {
+        put(response, "x-fleetline-incomplete", &causes.join("; "));
+    }
+}
+
 /// The text as a header's value. Control characters are percent-encoded: they would end the header.
 pub fn header_value(text: &str) -> Option<HeaderValue> {
     let is_bad = |c: char| c.is_ascii_control();

@@ -6,19 +6,23 @@
 //! blob container ◄── container ◄── runner ─────┘
 //! ```
 //! A file is handled in pieces of whole lines, so its size doesn't matter. Both callers check all pieces before they apply any, and
-//! apply all devices before the modules. `export` writes the lines for both.
+//! apply all devices before the modules. `export` writes the lines for both. `effects` compares lines with the
+//! stored identities, for the preview.
 //!
 //! Jobs are items of a catalog. They run one at a time, on the leader of the catalog partition.
 
 mod container;
+mod effects;
 mod export;
 mod import;
 mod job;
 mod parse;
 mod routes;
 mod runner;
+mod stored;
 #[cfg(test)]
 mod tests;
+mod unknown_fields;
 
 use std::sync::Arc;
 

@@ -104,25 +104,28 @@ impl StatusReader {
         most: usize,
     ) -> Result<Vec<KeptLine>, FunctionsError> {
         self.store.visible(app)?;
-        let (lines, _) = self.logs_behind(app, function, most, &BTreeMap::new()).await;
+        let (lines, ..) = self.logs_behind(app, function, most, &BTreeMap::new()).await;
         Ok(lines)
     }
 
-    /// The log lines after the last seen line of each node, and the new last seen lines.
+    /// The log lines after the last seen line of each node, the new last seen lines, and the nodes that didn't answer.
     pub(crate) async fn logs_behind(
         &self,
         app: &str,
         function: Option<&str>,
         most: usize,
         seen: &BTreeMap<u64, u64>,
-    ) -> (Vec<KeptLine>, BTreeMap<u64, u64>) {
+    ) -> (Vec<KeptLine>, BTreeMap<u64, u64>, Vec<NodeId>) {
         // Each node numbers its lines independently.
         let query =
             LogQuery { app: app.to_owned(), function: function.map(str::to_owned), seen: seen.clone(), most };
         let mut seen = seen.clone();
         let mut lines = Vec::new();
+        let mut missing: Vec<NodeId> =
+            self.core.cluster.hub().metadata().nodes.iter().map(|node| node.node).collect();
         for (node, answer) in ask_all(&self.core, &PeerCall::Logs(query)).await {
             let Some(PeerAnswer::Logs(found)) = answer else { continue };
+            missing.retain(|other| *other != node);
             if let Some(last) = found.iter().map(|line| line.number).max() {
                 seen.insert(node.0, last);
             }
@@ -130,7 +133,7 @@ impl StatusReader {
         }
         lines.sort_by_key(|line| (line.at_ms, line.node, line.number));
         lines.drain(..lines.len().saturating_sub(most));
-        (lines, seen)
+        (lines, seen, missing)
     }
 }
 

@@ -383,5 +383,10 @@ async fn describe(service: &Provisioning, _: &mut RestRequest) -> Answer {
 }
 
 async fn list_refusals(service: &Provisioning, _: &mut RestRequest) -> Answer {
-    Ok(json_response(StatusCode::OK, &service.refusals.of_all_nodes().await))
+    let list = service.refusals.of_all_nodes().await;
+    let mut response = json_response(StatusCode::OK, &list);
+    let is_full = list["refusals"].as_array().is_some_and(|rows| rows.len() >= crate::refusals::REFUSALS_MAX);
+    let cut = is_full.then(|| "the hub remembers only the newest refusals".to_owned());
+    fleetline_hub::http::reply::mark_incomplete(&mut response, cut);
+    Ok(response)
 }

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 /// How long a node may take to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The refusals in a response.
-const REFUSALS_MAX: usize = 1000;
+pub(crate) const REFUSALS_MAX: usize = 1000;
 /// The characters of an ID that are kept. Nothing has validated the ID of a refused device.
 const ID_MAX: usize = 128;
 /// The characters of a reason that are kept.

@@ -68,8 +68,8 @@ impl Topics {
         newest_refusal(&*self.cluster, login).await
     }
 
-    /// The slow clients of all nodes that answer, the slowest first.
-    pub(crate) async fn slow(&self) -> Vec<(NodeId, SlowClient)> {
+    /// The slow clients of all nodes, the slowest first, and the nodes that didn't answer.
+    pub(crate) async fn slow(&self) -> (Vec<(NodeId, SlowClient)>, Vec<NodeId>) {
         slow_clients(&*self.cluster).await
     }
 

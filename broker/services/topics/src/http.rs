@@ -325,11 +325,16 @@ impl Topics {
     }
 
     async fn list_slow(self: Arc<Self>) -> RestResult {
-        let rows = self.slow().await.into_iter().take(ROWS_MAX).map(|(node, slow)| {
+        let (all, missing) = self.slow().await;
+        let cut = (all.len() >= ROWS_MAX).then(|| format!("it ends after {ROWS_MAX} clients"));
+        let rows = all.into_iter().take(ROWS_MAX).map(|(node, slow)| {
             let SlowClient { client, waiting, behind, dropped } = slow;
             json!({ "client": client, "node": node.0, "waiting": waiting, "behind": behind, "dropped": dropped })
         });
-        Ok(json_response(StatusCode::OK, &rows.collect()))
+        let mut response = json_response(StatusCode::OK, &rows.collect());
+        let silent = missing.iter().map(|node| format!("node {} didn't answer", node.0));
+        reply::mark_incomplete(&mut response, silent.chain(cut));
+        Ok(response)
     }
 
     /// Sets or deletes the rule for `prefix`, and lists the rules.

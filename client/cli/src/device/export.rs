@@ -12,6 +12,7 @@ use clap::Args;
 use http::Method;
 
 use crate::CliError;
+use crate::pages::{Continuation, Page, Pages};
 use crate::rest::{Call, Rest};
 
 /// How long the hub may need for a page, for example while it elects a leader.
@@ -65,14 +66,12 @@ async fn write_pages(
     let first = Call::new(Method::GET, &["hub", "devices", "export"])
         .query("excludeKeys", &exclude_keys.to_string())
         .hub_waits(PAGE_TIMEOUT);
-    let (mut call, mut count) = (first.clone(), 0);
-    loop {
-        let page = rest.call(call).await?;
-        write(&page.body)?;
-        count += page.body.iter().filter(|byte| **byte == b'\n').count();
-        let Some(token) = page.header("x-ms-continuation") else { return Ok(count) };
-        call = first.clone().query("continuation", token);
+    let (mut pages, mut count) = (Pages::new(first, "continuation", Continuation::Header), 0);
+    while let Some(Page { reply, .. }) = pages.next(rest).await? {
+        write(&reply.body)?;
+        count += reply.body.iter().filter(|byte| **byte == b'\n').count();
     }
+    Ok(count)
 }
 
 #[cfg(test)]

@@ -98,6 +98,10 @@ pub(super) async fn of_fleet(
     let sections = sections(&report, args.max as usize);
     if args.json {
         out(format!("{:#}", report.json()));
+        let longest = report.refusals().len().max(report.disconnects().len());
+        if longest >= args.max as usize || report.active_alarms() > report.alarms().len() as u64 {
+            progress!("each list ends after {} rows: raise --max to see more", args.max);
+        }
     } else if !sections.is_empty() {
         out(sections.join("\n\n"));
     } else if answered.is_ok() {

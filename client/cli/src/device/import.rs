@@ -3,6 +3,7 @@
 //! The hub parses the file, piece by piece. The command first has all pieces checked, and shows a preview. Then it sends the pieces
 //! again to import the devices, and once more for the modules, which may precede their devices in the file.
 
+mod columns;
 mod csv_list;
 mod preview;
 
@@ -24,6 +25,7 @@ use serde::de::DeserializeOwned;
 use crate::CliError;
 use crate::rest::{Call, Rest};
 use crate::user_files::unreadable;
+use columns::Mapping;
 use preview::{Checked, Preview, Problem};
 
 /// How long the hub may need for a piece, for example while it elects a leader.
@@ -35,6 +37,9 @@ pub struct ImportArgs {
     /// A file with one JSON object on each line, as Azure IoT Hub and `fleetline device export` write it, or a CSV file.
     #[arg(value_name = "FILE")]
     file: PathBuf,
+    /// Import the CSV column HEADER as FIELD, such as deviceId, primaryKey or tags.NAME; repeatable. `HEADER=` ignores the column.
+    #[arg(long = "column", value_name = "HEADER=FIELD", value_parser = Mapping::parse)]
+    columns: Vec<Mapping>,
     /// Check the file and show the preview, but change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -83,7 +88,13 @@ pub(super) async fn run(
     let mut preview = Preview::default();
     let is_csv = csv_list::is_csv(&file).map_err(|error| unreadable(&args.file, error))?;
     if is_csv {
-        file = csv_list::convert(&args.file, file, &mut preview)?;
+        preview.merges = true;
+        file = csv_list::convert(&args.file, file, &args.columns, &mut preview)?;
+    } else if !args.columns.is_empty() {
+        return Err(CliError::Usage(format!(
+            "--column needs a CSV file, but {} is JSON",
+            args.file.display()
+        )));
     }
     let pieces = check(rest, args, &file, is_csv, &mut preview).await?;
     preview.require_valid(&args.file)?;
@@ -218,7 +229,7 @@ mod tests {
     fn two_pieces(folder: &tempfile::TempDir) -> ImportArgs {
         let file = folder.path().join("devices.txt");
         std::fs::write(&file, "\n".repeat(IMPORT_PIECE_LINES_MAX) + "last").unwrap();
-        ImportArgs { file, dry_run: false, yes: false, allow_short_keys: false }
+        ImportArgs { file, columns: Vec::new(), dry_run: false, yes: false, allow_short_keys: false }
     }
 
     fn checked(lines: usize, identity: &str, errors: &serde_json::Value) -> FakeResponse {

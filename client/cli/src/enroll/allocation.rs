@@ -41,7 +41,9 @@ impl Allocation {
             let without_webhook = if is_static { "static" } else { "hashed" };
             enrollment["allocationPolicy"] = json!(if is_custom { "custom" } else { without_webhook });
         }
-        if let Some(keeps) = self.keep_hub {
+        // For an enrollment that can change its hub already, `false` must not undo --reset-twin.
+        let moves = enrollment["reprovisionPolicy"]["updateHubAssignment"] == true;
+        if let Some(keeps) = self.keep_hub.filter(|keeps| *keeps || !moves) {
             enrollment["reprovisionPolicy"] =
                 json!({ "updateHubAssignment": !keeps, "migrateDeviceData": !keeps });
         }

@@ -6,8 +6,8 @@ use http::Method;
 use serde_json::Value;
 
 use super::{GROUPS, INDIVIDUALS};
-use crate::CliError;
 use crate::rest::{Call, Rest};
+use crate::{CliError, pages};
 
 #[derive(Args, Debug)]
 pub(super) struct Format {
@@ -107,7 +107,7 @@ pub(super) fn refusal_line(refusal: &Value) -> String {
 }
 
 pub(super) async fn refusals(rest: &mut Rest, format: &Format) -> Result<(), CliError> {
-    let found = rest.call(Call::new(Method::GET, &["hub", "provisioning", "refusals"])).await?.json()?;
+    let found = pages::single(rest, Call::new(Method::GET, &["hub", "provisioning", "refusals"])).await?;
     found["refusals"].as_array().into_iter().flatten().for_each(|one| format.print(one, refusal_line));
     match found["missing"].as_array().filter(|nodes| !nodes.is_empty()) {
         Some(_) => Err(CliError::Failed(format!(

@@ -25,6 +25,22 @@ async fn a_change_keeps_other_fields_and_depends_on_the_etag() {
     );
 }
 
+#[test]
+fn turning_one_reprovisioning_flag_off_keeps_the_other() {
+    let policy =
+        |moves: bool, migrates: bool| json!({ "updateHubAssignment": moves, "migrateDeviceData": migrates });
+    for (flag, before, after) in [
+        ("--reset-twin=false", policy(false, false), policy(false, false)),
+        ("--reset-twin=false", policy(true, false), policy(true, true)),
+        ("--keep-hub=false", policy(true, false), policy(true, false)),
+        ("--keep-hub=false", policy(false, false), policy(true, true)),
+    ] {
+        let mut enrollment = json!({ "reprovisionPolicy": before });
+        crate::parsed_args::parsed::<Fields>(&[flag]).apply([GROUPS, "plant"], &mut enrollment).unwrap();
+        assert_eq!(enrollment["reprovisionPolicy"], after, "{flag}");
+    }
+}
+
 #[tokio::test]
 async fn only_the_certificate_of_a_file_is_sent() {
     let mut params = rcgen::CertificateParams::default();

@@ -77,7 +77,7 @@ pub(super) async fn details(rest: &mut Rest, job: &Value) -> String {
     ];
     let fields = fields.iter().filter(|(_, value)| !["", "-", "{}"].contains(&value.as_str()));
     let mut lines: Vec<String> = fields.map(|(name, value)| format!("{name:<8} {value}")).collect();
-    if job["deviceJobStatistics"]["failedCount"].as_u64().is_some_and(|count| count > 0) {
+    if let Some(failed @ 1..) = job["deviceJobStatistics"]["failedCount"].as_u64() {
         let id = fleetline_query::quote(job["jobId"].as_str().unwrap_or_default());
         let query = format!(
             "SELECT TOP {FAILURES_SHOWN} * FROM devices.jobs WHERE jobId = {id} AND status = 'failed'"
@@ -86,7 +86,17 @@ pub(super) async fn details(rest: &mut Rest, job: &Value) -> String {
             format!("failed   {}: {}", preview::identity(row), text(&row["error"]["description"]))
         };
         match preview::rows(rest, &query).await {
-            Ok(rows) => lines.extend(rows.as_array().into_iter().flatten().map(failure)),
+            Ok(rows) => {
+                let rows = rows.as_array().map(Vec::as_slice).unwrap_or_default();
+                lines.extend(rows.iter().map(failure));
+                if failed > rows.len() as u64 {
+                    let all = query.replacen(&format!(" TOP {FAILURES_SHOWN}"), "", 1);
+                    progress!(
+                        "only {} of {failed} failed devices are listed\nhint: `fleetline query \"{all}\"` lists all",
+                        rows.len()
+                    );
+                }
+            }
             Err(error) => progress!("the failed devices can't be listed: {error}"),
         }
     }

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::CliError;
 use crate::output::{Details, Format};
+use crate::pages::{Continuation, Pages};
 use crate::rest::{Call, Rest};
 use crate::table::items;
 
@@ -18,7 +19,7 @@ use crate::table::items;
 pub(super) enum SessionCommand {
     /// Lists sessions, as `fleetline mqtt sessions` does.
     List {
-        /// Start at this client ID. A list has up to 1,000 rows.
+        /// Start at this client ID.
         #[arg(long, value_name = "CLIENT", default_value = "")]
         from: String,
     },
@@ -58,8 +59,7 @@ pub(super) async fn list(
     details: Details,
     format: Format,
 ) -> Result<(), CliError> {
-    let call = Call::new(Method::GET, &["hub", "mqtt", "sessions"]).query("from", from);
-    let rows = rest.call(call).await?.json()?;
+    let rows = read(rest, from).await?;
     if format.print_json(&rows) {
         return Ok(());
     }
@@ -73,6 +73,12 @@ pub(super) async fn list(
         }
     }
     Ok(())
+}
+
+/// All sessions from a client ID on.
+async fn read(rest: &mut Rest, from: &str) -> Result<Value, CliError> {
+    let call = Call::new(Method::GET, &["hub", "mqtt", "sessions"]);
+    Ok(Pages::new(call, "from", Continuation::LastRow).starting_at(from).rows(rest).await?.into())
 }
 
 /// The lines of a session in the list.
@@ -126,6 +132,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fake_hub::{FakeHub, fake_response};
+
+    #[tokio::test]
+    async fn the_list_has_all_pages() {
+        let pages = [r#"[{"client":"a","continuation":"b"}]"#, r#"[{"client":"b"}]"#];
+        let hub = FakeHub::start(pages.map(|page| fake_response(200, page)).into()).await;
+        assert_eq!(read(&mut hub.rest(), "").await.unwrap(), json!([{"client": "a"}, {"client": "b"}]));
+    }
 
     #[test]
     fn only_the_detailed_form_has_marks_and_remarks() {

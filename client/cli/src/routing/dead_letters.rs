@@ -8,8 +8,9 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::list;
+use crate::pages::{Continuation, Pages};
 use crate::rest::{Call, Rest};
-use crate::table::{cell, items, table};
+use crate::table::{cell, table};
 use crate::{CliError, preview};
 
 /// The dead letters of one request.
@@ -95,14 +96,12 @@ pub(super) async fn execute(rest: &mut Rest, command: DeadLetterCommand) -> Resu
 
 async fn read(rest: &mut Rest, endpoint: &str, max: usize) -> Result<Vec<Value>, CliError> {
     let first = Call::new(Method::GET, &["routing", "endpoints", endpoint, "dead-letters"]);
-    let (mut letters, mut call) = (Vec::new(), first.clone());
-    while letters.len() < max {
-        let page = rest.call(call.query("top", &PAGE.min(max - letters.len()).to_string())).await?.json()?;
-        letters.extend(items(&page["items"]).cloned());
-        let Some(next) = page["next"].as_str() else { return Ok(letters) };
-        call = first.clone().query("from", next);
+    let continuation = Continuation::Object { rows: "items", next: "next" };
+    let mut pages = Pages::new(first, "from", continuation).at_most(max, ("top", PAGE));
+    let letters = pages.rows(rest).await?;
+    if pages.has_more() {
+        progress!("there may be more dead letters: raise --max to see them");
     }
-    progress!("there may be more dead letters: raise --max to see them");
     Ok(letters)
 }
 

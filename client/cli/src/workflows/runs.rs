@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::target::{Target, point_in_time};
 use super::{Output, warn_if_incomplete};
+use crate::pages::{Continuation, Pages};
 use crate::rest::{Call, Reply, Rest, refused};
 use crate::table::{cell, facts, items, table};
 use crate::workflows_offline::{error_text, read_input, steps_text};
@@ -330,17 +331,16 @@ async fn find(rest: &mut Rest, run: &str) -> Result<Value, CliError> {
 }
 
 async fn list(rest: &mut Rest, call: &Call, limit: usize) -> Result<Vec<Value>, CliError> {
+    let continuation = Continuation::Object { rows: "value", next: "skipToken" };
+    let mut pages =
+        Pages::new(call.clone(), "$skiptoken", continuation).at_most(limit, ("$top", PAGE_RUNS_MAX));
     let mut runs = Vec::new();
-    let mut token = String::new();
-    while runs.len() < limit {
-        let top = (limit - runs.len()).min(PAGE_RUNS_MAX).to_string();
-        let page = rest.call(call.clone().query("$top", &top).query("$skiptoken", &token)).await?.json()?;
-        warn_if_incomplete(&page);
-        runs.extend(items(&page["value"]).cloned());
-        token = cell(&page["skipToken"]);
-        if token.is_empty() {
-            break;
-        }
+    while let Some(page) = pages.next(rest).await? {
+        warn_if_incomplete(&page.json);
+        runs.extend(page.rows);
+    }
+    if pages.has_more() {
+        progress!("only the newest {limit} runs are listed: raise --limit to see more");
     }
     Ok(runs)
 }

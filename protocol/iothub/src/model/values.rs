@@ -122,6 +122,10 @@ words! {
         UpdateTwin = "updateTwin",
         /// Changes its twin if the twin's etag matches.
         UpdateTwinIfMatchETag = "updateTwinIfMatchETag",
+        /// Creates it, or changes only the given values, also inside its twin. Azure IoT Hub lacks this mode.
+        CreateOrMerge = "createOrMerge",
+        /// Changes only the given values; it must exist. Azure IoT Hub lacks this mode.
+        Merge = "merge",
     }
 }
 

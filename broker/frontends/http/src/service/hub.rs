@@ -87,7 +87,7 @@ async fn loudest(call: &Call) -> Answer {
     // A node reports the traffic since the previous request, so the first request only starts the interval.
     drop(heard(call).await);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let mut found = heard(call).await;
+    let (mut found, missing) = heard(call).await;
     let weight = |found: &TopSender| found.bytes + 100 * found.messages;
     found.sort_by(|(one, _), (other, _)| weight(other).cmp(&weight(one)).then(one.device.cmp(&other.device)));
     let row = |(found, node): &(TopSender, NodeId)| {
@@ -96,17 +96,28 @@ async fn loudest(call: &Call) -> Answer {
             "bytesPerSecond": found.bytes,
         })
     };
-    reply::json(&found.iter().take(LOUDEST as usize).map(row).collect::<Vec<_>>())
+    let mut response = reply::json(&found.iter().take(LOUDEST as usize).map(row).collect::<Vec<_>>())?;
+    reply::mark_incomplete(
+        &mut response,
+        missing.iter().map(|node| format!("node {} didn't answer", node.0)),
+    );
+    Ok(response)
 }
 
-/// Each node's top senders.
-async fn heard(call: &Call) -> Vec<(TopSender, NodeId)> {
+/// Each node's top senders, and the nodes that didn't answer.
+async fn heard(call: &Call) -> (Vec<(TopSender, NodeId)>, Vec<NodeId>) {
     let asked = call.hub().gateways().into_iter().map(|node| async move {
         let question = GatewayCall { loudest: LOUDEST, ..GatewayCall::default() };
-        let answer = call.hub().call_gateway(node, question).await.ok()?;
-        Some(answer.loudest.into_iter().map(move |found| (found, node)))
+        (node, call.hub().call_gateway(node, question).await)
     });
-    futures::future::join_all(asked).await.into_iter().flatten().flatten().collect()
+    let (mut found, mut missing) = (Vec::new(), Vec::new());
+    for (node, answer) in futures::future::join_all(asked).await {
+        match answer {
+            Ok(answer) => found.extend(answer.loudest.into_iter().map(|sender| (sender, node))),
+            Err(_) => missing.push(node),
+        }
+    }
+    (found, missing)
 }
 
 /// The last refusal of a device on any node, or `null` if no node remembers a refusal.

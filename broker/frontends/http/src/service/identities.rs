@@ -36,14 +36,18 @@ pub(super) async fn list(call: &Call) -> Answer {
     let top = top.filter(|top| (1..=LIST_MAX).contains(top)).unwrap_or(LIST_MAX);
     let mut walk = Walk::default();
     let mut devices: Vec<Device> = Vec::new();
-    while devices.len() < top
+    while devices.len() <= top
         && let Some(views) = walk.next(call).await?
     {
         let rows = views.iter().filter(|view| !view.device.key.is_module());
         devices.extend(rows.map(device_of));
     }
+    let cut = (devices.len() > top)
+        .then(|| format!("it ends after {top} devices, and POST /devices/query lists all"));
     devices.truncate(top);
-    reply::json(&devices)
+    let mut response = reply::json(&devices)?;
+    reply::mark_incomplete(&mut response, cut);
+    Ok(response)
 }
 
 /// GET `/devices/{id}/modules`.

@@ -146,6 +146,10 @@ async fn lists_and_counters() {
     }
     world.owner("PUT", "/devices/d000/modules/m", &[], "{}").await;
     world.disable("d001").await;
+    for (top, is_cut) in [(119, true), (120, false)] {
+        let list = world.owner("GET", &format!("/devices?top={top}"), &[], "").await;
+        assert_eq!(list.header("x-fleetline-incomplete").is_some(), is_cut, "{top}");
+    }
     for (target, count) in
         [("/devices/?top=7", 7), ("/devices", 120), ("/devices?top=0", 120), ("/devices?top=x", 120)]
     {

@@ -1,12 +1,16 @@
 // Calls the hub's REST API as the policy or user that is signed in.
 
 import * as api from "./api.js";
+import { discardDialog } from "./dialog.js";
 import { parseResponse } from "./exact-json.js";
 import * as session from "./session.js";
 
 const API_VERSION = "2021-04-12";
 /** A token is renewed this many seconds before it expires. */
 const RENEWAL_MARGIN_SECONDS = 20;
+/** The header that lets a request discard data, and the hub's hint about that header. */
+const CONFIRMED = { "fleetline-confirm": "discard" };
+const CONFIRMATION_HINT = /; to confirm, repeat the request.*$/s;
 
 /** @type {{authorization: string, expires: number, host: string, session: string} | null} */
 let token = null;
@@ -52,7 +56,7 @@ const unwrapped = (message) => parseResponse(message)?.message ?? message;
 async function errorOf(response) {
   const answer = await response.json().catch(() => null);
   if (response.status === 401) token = null;
-  const message = answer?.Message ?? answer?.message ?? answer?.error?.message ?? `The request failed with status ${response.status}.`;
+  const message = answer?.Message ?? answer?.message ?? answer?.error?.message ?? answer?.error ?? `The request failed with status ${response.status}.`;
   return Object.assign(new api.ApiError(response.status, unwrapped(message)), { details: answer?.error?.details });
 }
 
@@ -77,6 +81,7 @@ export async function follow(path, signal, onLine) {
 
 /**
  * Sends a request, and returns the body (parsed and as text), the ETag and the headers of the answer.
+ * If the hub says that the request would discard data, the user decides.
  * @param {string} method
  * @param {string} path
  * @param {object | string} [body] An object is sent as JSON, and a string as it is.
@@ -99,6 +104,11 @@ export async function ask(method, path, body, headers = {}) {
   } catch {
     throw new api.ApiError(0, "The node can't be reached.");
   }
+  if (response.headers.get("fleetline-error-cause") === "would-discard") {
+    const refusal = (await errorOf(response)).message.replace(CONFIRMATION_HINT, "");
+    if (!(await discardDialog(refusal))) throw new api.ApiError(response.status, "Nothing was changed.");
+    return ask(method, path, body, { ...headers, ...CONFIRMED });
+  }
   if (!response.ok) throw await errorOf(response);
   const text = await response.text().catch(() => "");
   return { body: parseResponse(text), text, etag: response.headers.get("etag") ?? "*", headers: response.headers };
@@ -109,3 +119,23 @@ export async function ask(method, path, body, headers = {}) {
  * @param {Parameters<typeof ask>} request
  */
 export const call = async (...request) => (await ask(...request)).body;
+
+/**
+ * The first rows of a list that has the header `x-ms-continuation`. A page can be short or empty although more pages follow.
+ * @param {string} method
+ * @param {string} path
+ * @param {number} wanted The result has fewer rows only if the list has no more.
+ * @param {object} [body]
+ * @returns {Promise<any[]>}
+ */
+export async function firstRows(method, path, wanted, body) {
+  const rows = [];
+  let continuation = null;
+  do {
+    const position = continuation ? { "x-ms-continuation": continuation } : {};
+    const page = await ask(method, path, body, { "x-ms-max-item-count": String(wanted - rows.length), ...position });
+    rows.push(...page.body);
+    continuation = page.headers.get("x-ms-continuation");
+  } while (continuation && rows.length < wanted);
+  return rows;
+}

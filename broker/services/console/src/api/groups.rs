@@ -18,12 +18,16 @@ const CHECKPOINTS_MAX: usize = 512;
 
 /// `GET groups?group=`: the groups that have a checkpoint, or only the named group.
 ///
-/// `names` lists all groups, and `groups` describes as many as the limits allow. A partition that doesn't answer is left
-/// out, and the total lag of its groups is null. Only a named group has `lagAgeMs`, because that costs a read in each partition.
+/// `names` lists all groups, and `groups` describes as many as the limits allow. A partition that doesn't answer is named
+/// in `missingPartitions`, and the total lag of its groups is null. Only a named group has `lagAgeMs`, because that costs a read in each partition.
 pub(crate) async fn get(console: &Console, call: &RestRequest) -> Value {
     let partitions: Vec<PartitionId> = (0..console.devices.partitions()).map(PartitionId).collect();
-    let names = within(partitions.clone(), COUNTS_WAIT, |id| async move { console.hub.group_list(id).await });
-    let mut all: BTreeSet<String> = names.await.into_iter().flatten().flatten().collect();
+    let lists = within(partitions.clone(), COUNTS_WAIT, |id| async move {
+        Some((id, console.hub.group_list(id).await.ok()?))
+    });
+    let lists: BTreeMap<PartitionId, _> = lists.await.into_iter().flatten().collect();
+    let missing: Vec<u32> = partitions.iter().filter(|id| !lists.contains_key(*id)).map(|id| id.0).collect();
+    let mut all: BTreeSet<String> = lists.into_values().flatten().collect();
     all.retain(|name| group_of_start_marker(name).is_none());
     let only = call.query.form("group");
     let names: Vec<&String> =
@@ -52,7 +56,7 @@ pub(crate) async fn get(console: &Console, call: &RestRequest) -> Value {
             "state": members.get(name).map(description),
         })
     });
-    json!({ "groups": groups.collect::<Vec<_>>(), "names": all, "more": more })
+    json!({ "groups": groups.collect::<Vec<_>>(), "names": all, "more": more, "missingPartitions": missing })
 }
 
 /// A group's checkpoint in a partition, and its lag.

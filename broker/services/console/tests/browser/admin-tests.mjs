@@ -111,6 +111,17 @@ test("MQTT sessions: subscriptions, slow clients, disconnect and delete", "#/mqt
   assert.deepEqual(server.admin.changes, [["DELETE", "/hub/mqtt/sessions/van-3", null], ["POST", "/hub/mqtt/sessions/dashboard/disconnect", null]]);
 });
 
+test("lists say that a node didn't answer", "#/mqtt-sessions", async (page, server) => {
+  await page.getByText("1,450").waitFor();
+  server.world.nodeDown = true;
+  server.world.slow.pop();
+  await press(page, "Refresh");
+  await page.getByText("The list is incomplete: node 3 didn't answer.").waitFor();
+  assert.equal(await page.getByText("All connected clients keep up").count(), 0);
+  await go(page, "#/signalr");
+  await page.getByText("The hubs and the traffic of node 3 are missing").waitFor();
+});
+
 test("nodes: CPU, memory, uptime and listeners", "#/nodes", async (page) => {
   const node = page.getByRole("region", { name: "Node 2" });
   await fact(node, "CPU", "25 % of 4 CPUs");
@@ -225,6 +236,22 @@ test("settings: a generated form changes only what was edited", "#/settings", as
   assert.equal(server.admin.settings.signalr.maxMessageBytes, 2048);
 });
 
+ADMIN_TESTS.push(["settings: a change that discards data needs a confirmation", "#/settings/signalr", async (page, server) => {
+  server.admin.effects = { discards: "2 dead letters of the endpoint <b>" };
+  const question = page.getByRole("dialog", { name: "Discard data?" });
+  await field(page, "maxMessageBytes").fill("2048");
+  await press(page, "Save");
+  await press(dialog(page), "Apply");
+  await question.getByText("This change would discard 2 dead letters of the endpoint <b>.", { exact: true }).waitFor();
+  await finish(page, "Cancel");
+  await dialog(page).getByText("Nothing was changed.").waitFor();
+  assert.equal(server.admin.settings.signalr.maxMessageBytes, undefined);
+  await press(dialog(page), "Apply");
+  await press(question, "Discard");
+  await page.getByRole("status").getByText("saved").waitFor();
+  assert.equal(server.admin.settings.signalr.maxMessageBytes, 2048);
+}, ["409"]]);
+
 test("jobs: progress, failed devices, and cancelling", "#/jobs", async (page, server) => {
   await row(page, "Method reboot").getByRole("link", { name: "it's late" }).click();
   await fact(page, "Devices", "tags.site = '<b>'");
@@ -287,7 +314,6 @@ test("endpoints: errors, replay, and dead letters", "#/endpoints/pager", async (
   await finish(page, "Resend");
   await page.getByText("Resending, 2 to go: 1 of 3 delivered, 0 refused again.").waitFor();
   await press(page, "Delete all");
-  await finish(page, "Delete");
   await page.getByText("No dead letters").waitFor();
   const expected = [["replay", { sinceMs: 1_800_000 }], ["skip", null], ["dead-letters/resend", { ids: ["0-7-0"] }], ["dead-letters/delete", { all: true }]];
   assert.deepEqual(server.admin.changes, expected.map(([action, body]) => ["POST", `/routing/endpoints/pager/${action}`, body]));

@@ -20,7 +20,7 @@ export class JobsApi {
    * Returns false if the request isn't about jobs.
    * @param {URL} url
    * @param {string} body
-   * @param {(status: number, body: unknown) => void} send
+   * @param {(status: number, body: unknown, type?: string, headers?: Record<string, string>) => void} send
    */
   answer(url, body, send) {
     const own = `/jobs/v2/${this.job.jobId}`;
@@ -29,6 +29,12 @@ export class JobsApi {
     else if (path === own) send(200, this.job);
     else if (path === `${own}/cancel`) send(200, Object.assign(this.job, { status: "cancelled", endTime: "2027-01-01T11:00:00.0000000Z" }));
     else if (path === "/devices/query" && body.includes("devices.jobs")) {
+      // A slow query has an empty page before its rows.
+      this.isScanning = !this.isScanning;
+      if (this.isScanning) {
+        send(200, [], undefined, { "x-ms-continuation": "later" });
+        return true;
+      }
       this.queries.push(JSON.parse(body).query);
       send(200, [{ deviceId: "pump-3", error: { description: "the device did not answer in time" } }]);
     } else return false;

@@ -151,7 +151,7 @@ function topics(state, request, url, body, send) {
   if (!request.headers.authorization?.startsWith("SharedAccessSignature ")) return send(401, { Message: "no" });
   switch (url.pathname) {
     case "/hub/mqtt/sessions": return send(200, state.world.sessions.filter((one) => one.client >= (url.searchParams.get("from") ?? "")));
-    case "/hub/mqtt/slow": return send(200, state.world.slow);
+    case "/hub/mqtt/slow": return send(200, state.world.slow, undefined, state.world.nodeDown ? { "x-fleetline-incomplete": "node 3 didn't answer" } : {});
     case "/hub/mqtt/clients": return send(200, Object.keys(state.world.clients));
     case "/hub/mqtt/retained": {
       const start = url.searchParams.get("filter").replace(/[+#].*$/, "");

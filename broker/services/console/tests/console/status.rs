@@ -85,6 +85,8 @@ async fn groups() {
     world.hub.advance(5000);
     assert!(age_ms().await >= before + 5000);
     world.hub.lead(PartitionId(1), None);
+    assert_eq!(answer["missingPartitions"], json!([]));
+    assert_eq!(world.get("groups").await["missingPartitions"], json!([1]));
     let groups = world.get("groups").await["groups"].clone();
     assert_eq!((&groups[0]["lag"], groups[0]["partitions"].as_array().unwrap().len()), (&json!(null), 1));
 }

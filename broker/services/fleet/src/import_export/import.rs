@@ -19,6 +19,7 @@ use futures::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 
 use super::parse::{self, Line, Piece, Problem};
+use super::stored::keep_thumbprints;
 use crate::fleet::Fleet;
 use crate::partition_pass::{self, End, Item, PassSpec, Step, Steps};
 
@@ -67,9 +68,7 @@ impl Outcome {
         for line in lines {
             let Some((own, rest)) = replies.split_at_checked(line.ops.len()) else { return };
             replies = rest;
-            let Some(reply) = own.iter().find(|reply| reply.error.is_none()).or(own.first()) else {
-                continue;
-            };
+            let Some((reply, remark)) = deciding_reply(line, own) else { continue };
             let is_deletion = matches!(line.ops[..], [Op::DeleteDevice(_)]);
             let Some(error) = &reply.error else {
                 let (count, result) = match (is_deletion, reply.created) {
@@ -81,8 +80,7 @@ impl Outcome {
                 count_line(result);
                 continue;
             };
-            let is_missing = [ErrorCode::DeviceNotFound, ErrorCode::ModuleNotFound].map(ErrorCode::number);
-            let (list, result) = if is_deletion && is_missing.contains(&error.code) {
+            let (list, result) = if is_deletion && is_missing(reply) {
                 (&mut self.skipped, "skipped")
             } else {
                 (&mut self.errors, "failed")
@@ -93,7 +91,7 @@ impl Outcome {
                 device_id: line.key.device.clone(),
                 module_id: line.key.module.clone(),
                 error_code: error.code,
-                error_status: error.text.clone(),
+                error_status: format!("{}{remark}", error.text),
             });
             count_line(result);
         }
@@ -110,6 +108,30 @@ impl Outcome {
         all.errors.sort_by_key(|problem| problem.line);
         all
     }
+}
+
+fn is_missing(reply: &DeviceReply) -> bool {
+    let codes = [ErrorCode::DeviceNotFound, ErrorCode::ModuleNotFound].map(ErrorCode::number);
+    reply.error.as_ref().is_some_and(|error| codes.contains(&error.code))
+}
+
+/// The reply that is a line's result, and a remark for its error if a part of the line was applied.
+fn deciding_reply<'a>(line: &Line, replies: &'a [DeviceReply]) -> Option<(&'a DeviceReply, &'static str)> {
+    let (changes, creation) = replies.split_at(replies.len() - usize::from(line.has_fallback()));
+    let first = changes.first()?;
+    if let Some(creation) = creation.first().filter(|creation| creation.error.is_none() || is_missing(first))
+    {
+        return Some((creation, ""));
+    }
+    Some(match changes {
+        [identity, twin] if identity.error.is_some() && twin.error.is_none() => {
+            (identity, " (the line's tags and desired properties were merged)")
+        }
+        [identity, twin] if identity.error.is_none() && twin.error.is_some() => {
+            (twin, " (the twin is unchanged, and the line's other fields were applied)")
+        }
+        _ => (first, ""),
+    })
 }
 
 fn count_line(result: &'static str) {
@@ -140,7 +162,8 @@ fn by_partition(fleet: &Fleet, lines: Vec<Line>) -> BTreeMap<PartitionId, Vec<Li
 ///
 /// # Errors
 /// A partition has had no leader for a while. Some lines may have been applied.
-pub(super) async fn apply(fleet: &Fleet, lines: Vec<Line>) -> Result<Outcome, AskError> {
+pub(super) async fn apply(fleet: &Fleet, mut lines: Vec<Line>) -> Result<Outcome, AskError> {
+    keep_thumbprints(fleet, &mut lines).await?;
     let parts = by_partition(fleet, lines);
     let applied = parts.iter().map(|(partition, lines)| apply_to(fleet, *partition, lines));
     Ok(Outcome::merged(try_join_all(applied).await?))

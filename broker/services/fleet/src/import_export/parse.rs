@@ -7,20 +7,23 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fleetline_devices::{AuthKind, Condition, DeviceCommand, DeviceKey, ImportDevice, Op, PutDevice};
+use fleetline_devices::{
+    AuthKind, Condition, DeviceCommand, DeviceKey, ImportDevice, Op, PatchTwin, PutDevice,
+};
 use fleetline_hub::devices::identities::{InvalidField, Mentions, key_of, partial_operation};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::{IMPORT_PIECE_BYTES_MAX, IMPORT_PIECE_LINES_MAX};
-use fleetline_iothub::model::{ExportImportDevice, ImportMode};
+use fleetline_iothub::model::{Authentication, AuthenticationType, ExportImportDevice, ImportMode};
 use fleetline_query::shown;
 use fleetline_twins::{DocumentLimits, INTEGER_MAX, TwinError, check_patch, parse_object};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-/// The fields of a line that have a meaning.
-const FIELDS: &str = "id moduleId eTag etag importMode status statusReason authentication twinETag twinEtag tags \
-                      properties capabilities deviceScope parentScopes modelId managedBy";
+use super::unknown_fields;
+
+/// The fields of a line that changes only a twin.
+const TWIN_FIELDS: [&str; 5] = ["id", "moduleId", "importMode", "tags", "properties"];
 /// The hub creates these modules together with an IoT Edge device.
 const SYSTEM_MODULES: [&str; 2] = ["$edgeAgent", "$edgeHub"];
 /// The number of different notes. Only notes about unknown fields can reach it.
@@ -31,8 +34,16 @@ const NOTES_MAX: usize = 30;
 pub(super) struct Line {
     pub(super) number: u64,
     pub(super) key: DeviceKey,
-    /// One operation, or two alternatives of which at most one succeeds.
+    pub(super) mode: ImportMode,
+    /// The operations, in the order in which they are applied. See [`Line::has_fallback`].
     pub(super) ops: Vec<Op>,
+}
+
+impl Line {
+    /// Whether the last operation creates the identity. It succeeds only if the others have found no identity.
+    pub(super) fn has_fallback(&self) -> bool {
+        matches!(self.mode, ImportMode::CreateOrUpdateIfMatchETag | ImportMode::CreateOrMerge)
+    }
 }
 
 /// Why a line is invalid, or why it wasn't applied. This is also a line of `importErrors.log`.
@@ -167,8 +178,9 @@ impl LineParser<'_> {
         let item: ExportImportDevice = serde_json::from_str(text).map_err(json_error)?;
         let mentions: Mentions = serde_json::from_str(text).map_err(json_error)?;
         let key = key_of(&item);
-        match self.operations(item, &mentions, &fields) {
-            Ok(ops) => Ok(Line { number: line, key, ops }),
+        let mode = item.import_mode.unwrap_or(ImportMode::CreateOrUpdate);
+        match self.operations(item, mode, &mentions, &fields) {
+            Ok(ops) => Ok(Line { number: line, key, mode, ops }),
             Err(invalid) => {
                 let value = fields.get(invalid.field);
                 let offset = value.map_or(0, |value| value.get().as_ptr().addr() - text.as_ptr().addr());
@@ -181,16 +193,18 @@ impl LineParser<'_> {
     fn operations(
         &mut self,
         mut item: ExportImportDevice,
+        mode: ImportMode,
         mentions: &Mentions,
         fields: &BTreeMap<String, &RawValue>,
     ) -> Result<Vec<Op>, InvalidField> {
         if !fields.contains_key("id") {
             return Err(InvalidField::new("id", "the field \"id\" with the device's ID is missing"));
         }
-        for name in fields.keys().filter(|name| !FIELDS.split(' ').any(|known| known == *name)) {
-            self.note(&format!("the unknown field \"{}\" is ignored", shown(name)));
+        for name in unknown_fields::ignorable(fields)? {
+            self.note(&format!("the unknown field \"{}\" is ignored", shown(&name)));
         }
-        let mode = item.import_mode.unwrap_or(ImportMode::CreateOrUpdate);
+        let authentication = item.authentication.clone();
+        let has_access_fields = item.status.is_some() || authentication.is_some();
         let (tags, properties) = (item.tags.take(), item.properties.take().unwrap_or_default());
         let mut op = partial_operation(item, mentions, self.new_key)?;
         if matches!(op, Op::DeleteDevice(_)) {
@@ -206,12 +220,19 @@ impl LineParser<'_> {
             if reported.len() > "{}".len() {
                 self.note("reported properties are ignored in the modes that update only the twin");
             }
+            if has_access_fields {
+                self.note("status and authentication are ignored in the modes that update only the twin");
+            }
         }
         let Op::PutDevice(put) = op else { return Ok(vec![op]) };
+        authentication.as_ref().map(require_used).transpose()?;
+        let changes_identity =
+            !reported.is_empty() || fields.keys().any(|name| !TWIN_FIELDS.contains(&name.as_str()));
         let (model_id, managed_by) =
             (text_field(fields, "modelId")?.unwrap_or_default(), text_field(fields, "managedBy")?);
         let extras = Extras { reported, desired_version, reported_version, model_id, managed_by };
-        self.import(PutDevice { tags, desired, ..put }, mode, extras)
+        let import = self.import(PutDevice { tags, desired, ..put }, mode, extras)?;
+        Ok(operations_of(import, mode, changes_identity))
     }
 
     fn import(
@@ -219,18 +240,18 @@ impl LineParser<'_> {
         mut put: PutDevice,
         mode: ImportMode,
         extras: Extras,
-    ) -> Result<Vec<Op>, InvalidField> {
+    ) -> Result<ImportDevice, InvalidField> {
         let Extras { reported, desired_version, reported_version, model_id, mut managed_by } = extras;
         // An import has its own flags, which replace those of the identity.
         let keeps_status = std::mem::take(&mut put.keeps_status);
         let keeps_auth = std::mem::take(&mut put.keeps_auth);
         let auth = &put.spec.auth;
         if keeps_auth {
-            self.note("a symmetric key is missing: an existing identity keeps its credentials, and a new identity gets new keys");
-        } else if auth.kind == AuthKind::Sas as i32
-            && (auth.primary_key.is_empty() || auth.secondary_key.is_empty())
-        {
-            self.note("a symmetric key is missing: an identity that has a key keeps it, and any other gets a new key");
+            if !matches!(mode, ImportMode::Update | ImportMode::UpdateIfMatchETag | ImportMode::Merge) {
+                self.note("there are no credentials: an existing identity keeps its own, and a new identity gets random keys");
+            }
+        } else if auth.kind == AuthKind::Sas as i32 && auth.primary_key.is_empty() {
+            self.note("the primary key is missing: an identity that has a key keeps it, and any other gets a random key");
         } else if auth.kind == AuthKind::CertificateAuthority as i32 {
             self.note("a device with a CA-signed certificate needs its CA in the hub setting authorities");
         }
@@ -255,7 +276,7 @@ impl LineParser<'_> {
         }
         put.spec.managed_by = managed_by.unwrap_or_default();
         let field = if put.spec.status_reason.is_empty() { "id" } else { "statusReason" };
-        let import = Box::new(ImportDevice {
+        let import = ImportDevice {
             put,
             reported,
             desired_version,
@@ -263,15 +284,10 @@ impl LineParser<'_> {
             model_id,
             keeps_status,
             keeps_auth,
-        });
-        let creation = (mode == ImportMode::CreateOrUpdateIfMatchETag).then(|| {
-            let mut creation = import.clone();
-            creation.put.condition = Condition::absent();
-            Op::ImportDevice(creation)
-        });
-        let command = DeviceCommand::new(Op::ImportDevice(import));
+        };
+        let command = DeviceCommand::new(Op::ImportDevice(Box::new(import.clone())));
         command.check().map_err(|error| InvalidField::new(field, error))?;
-        Ok(command.op.into_iter().chain(creation).collect())
+        Ok(import)
     }
 
     /// The checked JSON text of a part without its metadata, and its `$version`. Both are empty if the line lacks the part.
@@ -295,6 +311,50 @@ impl LineParser<'_> {
     }
 }
 
+/// The operations of a line that writes an identity. They travel in one log entry, so no other change comes between them.
+fn operations_of(mut import: ImportDevice, mode: ImportMode, changes_identity: bool) -> Vec<Op> {
+    let creation =
+        matches!(mode, ImportMode::CreateOrUpdateIfMatchETag | ImportMode::CreateOrMerge).then(|| {
+            let mut creation = Box::new(import.clone());
+            creation.put.condition = Condition::absent();
+            Op::ImportDevice(creation)
+        });
+    let mut patch = None;
+    if matches!(mode, ImportMode::CreateOrMerge | ImportMode::Merge) {
+        let put = &mut import.put;
+        put.condition = Condition::any();
+        let (tags, desired) = (std::mem::take(&mut put.tags), std::mem::take(&mut put.desired));
+        patch = (!tags.is_empty() || !desired.is_empty()).then(|| {
+            let key = put.key.clone();
+            Op::PatchTwin(PatchTwin { key, tags, desired, replace: false, condition: Condition::any() })
+        });
+    }
+    let update = (changes_identity || patch.is_none()).then(|| Op::ImportDevice(Box::new(import)));
+    [update, patch, creation].into_iter().flatten().collect()
+}
+
+/// Fails if the type of authentication has no use for a given key or thumbprint.
+fn require_used(authentication: &Authentication) -> Result<(), InvalidField> {
+    let (keys, thumbprints) = (&authentication.symmetric_key, &authentication.x509_thumbprint);
+    let kind = authentication.resolved_type();
+    for (name, values, needed) in [
+        ("key", [&keys.primary_key, &keys.secondary_key], AuthenticationType::Sas),
+        (
+            "thumbprint",
+            [&thumbprints.primary_thumbprint, &thumbprints.secondary_thumbprint],
+            AuthenticationType::SelfSigned,
+        ),
+    ] {
+        if kind != needed && values.into_iter().flatten().any(|value| !value.trim().is_empty()) {
+            let text = format!(
+                "the authentication type {kind} uses no {name}: remove the {name}, or use the type {needed}"
+            );
+            return Err(InvalidField::new("authentication", text));
+        }
+    }
+    Ok(())
+}
+
 fn text_field(
     fields: &BTreeMap<String, &RawValue>,
     name: &'static str,
@@ -314,7 +374,10 @@ fn explain(error: &serde_json::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::testkit::KEY;
 
     fn parsed(bytes: &[u8]) -> Piece {
         piece(bytes, false, &|| "a2V5".to_owned()).unwrap()
@@ -345,6 +408,12 @@ mod tests {
             (br#"{"id":"d","importMode":"deleteIfMatchETag"}"#, 1, "needs an etag"),
             (b"{\"id\":\"d\xe9\"}", 9, "not UTF-8"),
             (long_reason.as_bytes(), 26, "status reason"),
+            (br#"{"id":"d","authentication":{"primaryKey":"a2V5"}}"#, 28, "authentication.primaryKey"),
+            (
+                br#"{"id":"d","authentication":{"type":"none","symmetricKey":{"primaryKey":"a2V5"}}}"#,
+                28,
+                "uses no key",
+            ),
         ] {
             let piece = parsed(&[b"{\"id\":\"good\"}\r\n\r\n", line].concat());
             let [problem] = &piece.invalid[..] else { panic!("{text}: {piece:?}") };
@@ -373,6 +442,12 @@ mod tests {
         assert_eq!(kept(r#"{"id":"d","tags":{"k":1}}"#), (true, true));
         assert_eq!(kept(r#"{"id":"d","status":"enabled"}"#), (false, true));
         assert_eq!(kept(r#"{"id":"d","authentication":{"type":"sas"}}"#), (true, false));
+    }
+
+    #[test]
+    fn a_missing_secondary_key_needs_no_note() {
+        let line = json!({"id": "d", "authentication": {"symmetricKey": {"primaryKey": KEY}}});
+        assert_eq!(parsed(line.to_string().as_bytes()).notes, Notes::default());
     }
 
     #[test]

@@ -7,23 +7,22 @@ use std::time::Duration;
 use fleetline_access::audit::Kind;
 use fleetline_access::route::Route;
 use fleetline_access::{Action, Resource};
-use fleetline_devices::Op;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::limits::IMPORT_PIECE_BYTES_MAX;
-use fleetline_iothub::model::json_text;
+use fleetline_iothub::model::{ImportMode, json_text};
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
-use super::Transfer;
 use super::export::{self, Place};
 use super::import::{apply, parse_piece};
 use super::job::Job;
 use super::parse::{Line, Piece};
+use super::{Transfer, effects};
 
 const JOB_BYTES_MAX: usize = 16 << 10;
 /// An upload that takes longer passes its turn on, so that it doesn't delay other imports.
@@ -166,16 +165,23 @@ impl Transfer {
     }
 
     async fn check_piece(self: Arc<Self>, mut request: RestRequest) -> RestResult {
-        let (piece, _permit) = self.read_piece(&mut request).await?;
+        let (mut piece, _permit) = self.read_piece(&mut request).await?;
         let describe = |line: &Line| {
-            let action = match line.ops.first() {
-                Some(Op::DeleteDevice(_)) => "delete",
-                Some(Op::PatchTwin(_)) => "updateTwin",
+            let action = match line.mode {
+                ImportMode::Delete | ImportMode::DeleteIfMatchETag => "delete",
+                ImportMode::UpdateTwin | ImportMode::UpdateTwinIfMatchETag => "updateTwin",
                 _ => "write",
             };
             json!({ "line": line.number, "identity": line.key.text(), "action": action })
         };
-        let valid: Vec<Value> = piece.lines.iter().map(describe).collect();
+        let mut valid: Vec<Value> = piece.lines.iter().map(describe).collect();
+        // The effects reveal stored values.
+        if request.principal.may(Action::ExportDevices, Resource::Hub) {
+            let effects = effects::of_lines(&self.fleet, &mut piece.lines).await?;
+            for (line, effects) in valid.iter_mut().zip(effects) {
+                line["effects"] = effects.into();
+            }
+        }
         ok(
             &json!({ "lines": piece.line_count, "valid": valid, "errors": piece.invalid, "notes": piece.notes }),
         )

@@ -18,6 +18,7 @@ use super::export::{self, Place};
 use super::import::{apply_once, parse_piece};
 use super::job::{Job, Location, Phase, Progress, Status};
 use super::parse::{Occurrences, Piece, Problem};
+use super::stored::keep_thumbprints;
 use crate::partition_pass::{self, PassSpec};
 
 /// How many jobs are kept.
@@ -221,6 +222,7 @@ impl<'a> Run<'a> {
     async fn apply(&self, piece: Piece, progress: &mut Progress) -> Result<Vec<Problem>, Halt> {
         let mut lines = piece.lines;
         lines.retain(|line| line.key.is_module() == (progress.phase == Phase::Modules));
+        keep_thumbprints(&self.transfer.fleet, &mut lines).await?;
         let count = lines.len() as u64;
         let spec = PassSpec::new(self.job.number, ((progress.phase as u64) << OFFSET_BITS) + progress.offset);
         let outcome = apply_once(&self.transfer.fleet, spec, lines).await;

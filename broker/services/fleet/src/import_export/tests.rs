@@ -172,6 +172,102 @@ async fn only_the_given_parts_that_differ_are_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_merging_line_keeps_the_values_that_it_lacks() {
+    let world = World::new(1, 3);
+    let line = |id: &str, mode: &str, tags: Value| json!({"id": id, "importMode": mode, "tags": tags, "properties": {"desired": tags}});
+    let first = json!({"model": "1.10", "place": {"city": "Lyon"}});
+    let created = [line("a", "createOrMerge", first.clone()), line("b", "createOrMerge", first)];
+    assert_eq!(import(&world, &file(&created)).await["created"], 2);
+    let identity = world.twin("a").await.device;
+
+    let second = json!({"place": {"room": "007"}});
+    let mut lines = [("a", "createOrMerge"), ("b", "merge"), ("c", "merge")]
+        .map(|(id, mode)| line(id, mode, second.clone()));
+    lines[1]["status"] = "disabled".into();
+    let outcome = import(&world, &file(&lines)).await;
+    assert_eq!([&outcome["created"], &outcome["updated"]], [0, 2]);
+    assert_eq!(lines_of(&outcome["errors"]), [3]);
+    let expected = json!({"model": "1.10", "place": {"city": "Lyon", "room": "007"}});
+    for id in ["a", "b"] {
+        let twin = world.twin(id).await.twin;
+        assert_eq!(serde_json::from_slice::<Value>(&twin.tags).unwrap(), expected);
+        assert_eq!(Value::Object(Section::decode(&twin.desired).unwrap().document), expected);
+    }
+    assert_eq!(world.twin("a").await.device, identity);
+    assert!(world.twin("b").await.device.spec.disabled);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_merging_line_that_fails_names_the_cause_and_what_it_has_applied() {
+    let world = World::new(1, 1);
+    world.put_device("old", json!({})).await;
+    let short_key = json!({"symmetricKey": {"primaryKey": "AA=="}});
+    let lines = ["old", "new"].map(
+        |id| json!({"id": id, "importMode": "createOrMerge", "authentication": short_key, "tags": {"t": 1}}),
+    );
+    let outcome = import(&world, &file(&lines)).await;
+    for (index, is_merged) in [(0, true), (1, false)] {
+        let error = outcome["errors"][index]["errorStatus"].as_str().unwrap();
+        assert!(
+            error.contains("--allow-short-keys") && error.contains("were merged") == is_merged,
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_merging_line_keeps_the_other_thumbprint() {
+    let world = World::new(1, 1);
+    let [a, b, c] = ["AA", "BB", "CC"].map(|byte| byte.repeat(20));
+    for (mode, given, expected) in [
+        ("createOrMerge", json!({"primaryThumbprint": a}), [a.as_str(), ""]),
+        ("createOrMerge", json!({"secondaryThumbprint": b}), [a.as_str(), b.as_str()]),
+        ("merge", json!({"primaryThumbprint": c}), [c.as_str(), b.as_str()]),
+        ("update", json!({"primaryThumbprint": a}), [a.as_str(), ""]),
+    ] {
+        let line = json!({"id": "d", "importMode": mode, "authentication": {"x509Thumbprint": given}});
+        assert_eq!(import(&world, &file(&[line])).await["errors"], json!([]));
+        let auth = world.twin("d").await.device.spec.auth;
+        assert_eq!([auth.primary_thumbprint, auth.secondary_thumbprint], expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_check_names_the_effects_of_each_line() {
+    let world = World::new(1, 3);
+    let keys = |key: &str| json!({"symmetricKey": {"primaryKey": key}});
+    let tags = json!({"model": "m", "place": {"city": "Lyon"}});
+    import(&world, &file(&[json!({"id": "d", "authentication": keys(KEY), "tags": tags})])).await;
+    let moved = json!({"place": {"city": "Nice", "room": 7}});
+    for (line, expected) in [
+        (json!({"id": "d", "authentication": keys(KEY), "tags": tags}), json!(["unchanged"])),
+        (
+            json!({"id": "d", "tags": moved}),
+            json!(["removes tags.model", "changes tags.place.city", "adds tags.place.room"]),
+        ),
+        (
+            json!({"id": "d", "importMode": "createOrMerge", "tags": moved}),
+            json!(["changes tags.place.city", "adds tags.place.room"]),
+        ),
+        (
+            json!({"id": "d", "status": "disabled", "authentication": keys(&KEY.replace('A', "B"))}),
+            json!(["disables", "changes primaryKey"]),
+        ),
+        (json!({"id": "d", "importMode": "create"}), json!(["fails, because it exists"])),
+        (json!({"id": "e", "importMode": "merge"}), json!(["fails, because it doesn't exist"])),
+        (
+            json!({"id": "e", "importMode": "createOrMerge", "properties": {"desired": {"rate": 5}}}),
+            json!(["new, with a random key", "adds desired.rate"]),
+        ),
+        (json!({"id": "e", "authentication": keys(KEY)}), json!(["new"])),
+    ] {
+        let text = file(std::slice::from_ref(&line));
+        let (_, checked) = world.request(1, "POST", "/hub/devices/import/check", text.into()).await;
+        assert_eq!(checked["valid"][0]["effects"], expected, "{line}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_policy_that_may_not_change_twins_cannot_import() {
     let world = World::new(1, 1);
     let headers = world.authorization("registryReadWrite");

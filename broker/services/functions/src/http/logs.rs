@@ -25,12 +25,18 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) async fn show(store: &AppStore, status: &Arc<StatusReader>, request: RestRequest) -> RestResult {
     let app = request.params.get("app");
     store.visible(app)?;
-    let tail = request.query.number::<usize>("tail")?.unwrap_or(TAIL_DEFAULT).min(TAIL_MAX);
+    let wanted = request.query.number::<usize>("tail")?.unwrap_or(TAIL_DEFAULT);
+    let tail = wanted.min(TAIL_MAX);
     let function = request.query.get("function").filter(|name| !name.is_empty()).map(str::to_owned);
     let follows = request.query.flag("follow")?.unwrap_or(false);
     if !follows {
-        let lines = status.logs(app, function.as_deref(), tail).await?;
-        return Ok(json_response(StatusCode::OK, &json!({ "lines": lines })));
+        let (lines, _, missing) = status.logs_behind(app, function.as_deref(), tail, &BTreeMap::new()).await;
+        let mut response = json_response(StatusCode::OK, &json!({ "lines": lines }));
+        let silent = missing.iter().map(|node| format!("node {} didn't answer", node.0));
+        let cut =
+            (wanted > tail && lines.len() == tail).then(|| format!("it has only the last {tail} lines"));
+        reply::mark_incomplete(&mut response, silent.chain(cut));
+        return Ok(response);
     }
     let follow =
         Follow { status: status.clone(), app: app.to_owned(), function, tail, seen: BTreeMap::new() };
@@ -57,7 +63,7 @@ impl Follow {
     async fn next(&mut self) -> Bytes {
         loop {
             let function = self.function.as_deref();
-            let (lines, seen) = self.status.logs_behind(&self.app, function, self.tail, &self.seen).await;
+            let (lines, seen, _) = self.status.logs_behind(&self.app, function, self.tail, &self.seen).await;
             self.seen = seen;
             // From now on return all new lines, without the limit of the tail.
             self.tail = TAIL_MAX;

@@ -115,14 +115,18 @@ impl MailboxWatcher {
     }
 }
 
-/// The slow clients of all nodes that answer, the slowest first.
-pub(crate) async fn slow_clients(cluster: &dyn Cluster) -> Vec<(NodeId, SlowClient)> {
-    let mut all = Vec::new();
-    for (node, response) in SLOW_CLIENTS.call_all(cluster, &(), SLOW_CLIENTS_TIMEOUT).await {
-        all.extend(response.unwrap_or_default().clients.into_iter().map(|client| (node, client)));
+/// The slow clients of all nodes, the slowest first, and the nodes that didn't answer.
+pub(crate) async fn slow_clients(cluster: &dyn Cluster) -> (Vec<(NodeId, SlowClient)>, Vec<NodeId>) {
+    let (mut all, mut missing) = (Vec::new(), Vec::new());
+    let nodes = cluster.hub().metadata().nodes.iter().map(|node| node.node).collect();
+    for (node, response) in SLOW_CLIENTS.call_each(cluster, nodes, &(), SLOW_CLIENTS_TIMEOUT).await {
+        match response {
+            Ok(response) => all.extend(response.clients.into_iter().map(|client| (node, client))),
+            Err(_) => missing.push(node),
+        }
     }
     all.sort_by_key(|(_, slow)| std::cmp::Reverse(slow.waiting + slow.behind + slow.dropped));
-    all
+    (all, missing)
 }
 
 #[cfg(test)]
@@ -135,6 +139,14 @@ mod tests {
     use super::*;
     use crate::delivery::tail::Subscriber;
     use crate::service::{Topics, TopicsOptions};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_does_not_answer_is_named() {
+        let hub =
+            MemoryHub::new(MemoryOptions { nodes: 2, partitions: 1, topics: 1, ..MemoryOptions::default() });
+        let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
+        assert_eq!(topics.slow().await, (Vec::new(), vec![NodeId(2)]));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_stuck_subscriber_is_listed_before_its_mailbox_is_full() {

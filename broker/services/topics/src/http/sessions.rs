@@ -69,6 +69,8 @@ impl Topics {
 }
 
 /// The list of the sessions from a client ID on. It is a JSON array, which is built in pieces of limited size.
+///
+/// If more sessions follow, the last row has the client ID of the next session in its field `continuation`.
 pub(crate) struct Listing {
     from: String,
     rows_left: usize,
@@ -126,6 +128,12 @@ impl Listing {
                 bytes += row.filter_bytes;
                 rows.push(row);
             }
+        }
+        if self.is_complete()
+            && let Some(last) = rows.last_mut()
+            && let Some(next) = scan.next_session().await?
+        {
+            last.fields["continuation"] = next.client.into();
         }
         let counted = count.finish().await?;
         Ok(rows.into_iter().map(|row| row.with_backlog(&counted)).collect())
@@ -224,8 +232,8 @@ mod tests {
 
     const SESSIONS: Table<Bytes> = Table::new(SESSION, Codec::RAW);
 
-    /// The client IDs of a list, and the number of its pieces.
-    async fn listed(broker: &Broker, from: &str) -> (Vec<String>, usize) {
+    /// The client IDs of a list, the number of its pieces, and its continuation.
+    async fn listed(broker: &Broker, from: &str) -> (Vec<String>, usize, Value) {
         let account = broker.devices.memory_pool().account(Purpose::Queries);
         let mut listing = Listing::new(from);
         let (mut text, mut pieces) = (Vec::new(), 0);
@@ -237,7 +245,8 @@ mod tests {
         }
         assert_eq!(account.used(), 0);
         let rows: Vec<Value> = serde_json::from_slice(&text).unwrap();
-        (rows.iter().map(|row| row["client"].as_str().unwrap().to_owned()).collect(), pieces)
+        let continuation = rows.last().map_or(Value::Null, |row| row["continuation"].clone());
+        (rows.iter().map(|row| row["client"].as_str().unwrap().to_owned()).collect(), pieces, continuation)
     }
 
     #[tokio::test(start_paused = true)]
@@ -246,7 +255,7 @@ mod tests {
         hub.put(PARTITIONS_SETTING, "3".to_owned());
         let topics = Topics::new(hub.node(1), Connections::new(1), TopicsOptions::default());
         let broker = topics.opened().unwrap();
-        assert_eq!(listed(broker, "").await, (Vec::new(), 1));
+        assert_eq!(listed(broker, "").await, (Vec::new(), 1, Value::Null));
 
         let subscriptions = vec![SubscriptionRow { filter: "a".repeat(2000), ..SubscriptionRow::default() }];
         let row = SessionRow { expiry_secs: NEVER_EXPIRES, subscriptions, ..SessionRow::default() };
@@ -255,9 +264,11 @@ mod tests {
         for client in &clients {
             broker.documents.put(SESSIONS, client, 0, &value).await.unwrap();
         }
-        let (first, pieces) = listed(broker, "").await;
+        let (first, pieces, continuation) = listed(broker, "").await;
         assert_eq!(first, clients[..ROWS_MAX]);
         assert!(pieces > 1);
+        assert_eq!(continuation, clients[ROWS_MAX]);
+        assert_eq!(listed(broker, &clients[50]).await.2, Value::Null, "a full page can be the last page");
         assert_eq!(listed(broker, &clients[ROWS_MAX]).await.0, clients[ROWS_MAX..]);
 
         let pool = broker.devices.memory_pool();

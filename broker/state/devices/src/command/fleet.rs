@@ -252,6 +252,11 @@ pub struct ImportDevice {
 }
 
 impl ImportDevice {
+    /// The new fields of an identity that has the fields `stored`. An empty symmetric key keeps the stored key.
+    pub fn spec_after(&self, stored: &crate::rows::DeviceSpec) -> crate::rows::DeviceSpec {
+        self.update().spec_after(stored)
+    }
+
     /// The change of an identity that exists.
     pub(crate) fn update(&self) -> PutDevice {
         PutDevice { keeps_status: self.keeps_status, keeps_auth: self.keeps_auth, ..self.put.clone() }

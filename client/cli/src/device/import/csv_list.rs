@@ -1,40 +1,25 @@
 //! Converts a device list in CSV to the format `devices.txt`. Each row keeps its line number, so the hub's messages fit the CSV file.
+//!
+//! Invariant: a row changes only the values that its cells have. The hub merges them, so a concurrent change stays.
 
 use std::fs::File;
 use std::io::{BufWriter, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use fleetline_iothub::model::ImportMode;
 use serde_json::{Value, json};
 
+use super::columns::{self, Field, Mapping, THUMBPRINTS};
 use super::preview::Preview;
 use crate::CliError;
-use crate::csv_table::{self, Row, Table, column};
+use crate::csv_table::{self, Row};
 use crate::user_files::{in_file, unreadable};
 
 /// How much of a file is examined to find its format.
 const START_BYTES: usize = 4096;
-const ID: &[&str] = &["id"];
-const TYPE: &[&str] = &["authentication", "type"];
-const THUMBPRINTS: &str = "x509Thumbprint";
-
-/// The names of each column, in lower case and without separators, and its field in `devices.txt`.
-const COLUMNS: [(&[&str], &[&str]); 11] = [
-    (&["deviceid", "id"], ID),
-    (&["moduleid"], &["moduleId"]),
-    (&["primarykey", "key"], &["authentication", "symmetricKey", "primaryKey"]),
-    (&["secondarykey"], &["authentication", "symmetricKey", "secondaryKey"]),
-    (&["primarythumbprint", "thumbprint"], &["authentication", THUMBPRINTS, "primaryThumbprint"]),
-    (&["secondarythumbprint"], &["authentication", THUMBPRINTS, "secondaryThumbprint"]),
-    (&["authenticationtype"], TYPE),
-    (&["status"], &["status"]),
-    (&["statusreason"], &["statusReason"]),
-    (&["modelid"], &["modelId"]),
-    (&["importmode"], &["importMode"]),
-];
-
-/// The path of a column's field. It is empty if the column is ignored.
-type Field<'a> = Vec<&'a str>;
+/// How Excel's and LibreOffice's own files begin.
+const WORKBOOKS: [&[u8]; 2] = [b"PK\x03\x04", b"\xd0\xcf\x11\xe0"];
 
 /// Whether a file isn't JSON. A file is JSON if one of its first lines begins an object, or if it is blank.
 pub(super) fn is_csv(file: &File) -> std::io::Result<bool> {
@@ -54,19 +39,20 @@ fn begins_object(line: &[u8]) -> bool {
 }
 
 /// Returns a temporary file that has no name. Rows that can't be converted become errors in `preview`.
-pub(super) fn convert(path: &Path, mut file: File, preview: &mut Preview) -> Result<File, CliError> {
+pub(super) fn convert(
+    path: &Path,
+    mut file: File,
+    mappings: &[Mapping],
+    preview: &mut Preview,
+) -> Result<File, CliError> {
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).map_err(|error| unreadable(path, error))?;
+    if WORKBOOKS.iter().any(|start| bytes.starts_with(start)) {
+        return Err(in_file(path, "this is a workbook or an archive: save the list as CSV"));
+    }
     let text = fleetline_saved::text(&bytes).map_err(|error| in_file(path, error))?;
-    // A title above the header can have a cell `ID`.
-    let table = csv_table::read(&text, |name| column(name).replace('_', "") == "deviceid");
-    let table = table.or_else(|| csv_table::read(&text, |name| field_of(name) == ID)).ok_or_else(|| {
-        in_file(
-            path,
-            "each line must be one JSON object, or the file must be CSV with a column named deviceId",
-        )
-    })?;
-    let fields = fields(&table, preview)
+    let table = columns::read_table(&text, mappings).map_err(|cause| in_file(path, cause))?;
+    let fields = columns::fields(&table, mappings, |note| preview.note_line(table.header_line as u64, note))
         .map_err(|cause| in_file(path, format!("line {}: {cause}", table.header_line)))?;
     let mut converted = tempfile::tempfile()?;
     let mut out = BufWriter::new(&converted);
@@ -84,7 +70,7 @@ pub(super) fn convert(path: &Path, mut file: File, preview: &mut Preview) -> Res
                 continue;
             }
         };
-        match device {
+        match device.and_then(merging) {
             Ok(device) => {
                 write!(out, "{}{device}", "\n".repeat(line - current_line))?;
                 current_line = *line;
@@ -98,60 +84,17 @@ pub(super) fn convert(path: &Path, mut file: File, preview: &mut Preview) -> Res
     Ok(converted)
 }
 
-fn field_of(name: &str) -> Field<'_> {
-    if let Some((prefix, tag)) = name.split_once('.')
-        && prefix.eq_ignore_ascii_case("tags")
-    {
-        return vec!["tags", tag];
-    }
-    let name = column(name).replace('_', "");
-    COLUMNS
-        .iter()
-        .find(|(names, _)| names.contains(&name.as_str()))
-        .map_or(Vec::new(), |(_, field)| field.to_vec())
-}
-
-fn fields<'a>(table: &'a Table, preview: &mut Preview) -> Result<Vec<Field<'a>>, String> {
-    let mut fields = Vec::new();
-    for name in &table.header {
-        let field = field_of(name);
-        if field.is_empty() {
-            if !name.is_empty() {
-                preview
-                    .note_line(table.header_line as u64, format!("the unknown column {name:?} is ignored"));
-            }
-        } else if let Some(earlier) = fields.iter().position(|earlier| *earlier == field) {
-            return Err(format!(
-                "the columns {:?} and {name:?} mean the same: rename one",
-                table.header[earlier]
-            ));
-        }
-        fields.push(field);
-    }
-    // Otherwise each device would get a random key, and none could connect.
-    let suggests_credential = |name: &&String| {
-        ["key", "thumbprint"].iter().any(|word| column(name).contains(word)) && field_of(name).is_empty()
-    };
-    if !fields.iter().any(|field| field.starts_with(&["authentication"]))
-        && let Some(name) = table.header.iter().find(suggests_credential)
-    {
-        return Err(format!(
-            "the column {name:?} is unknown: name it primaryKey or thumbprint, or remove it"
-        ));
-    }
-    Ok(fields)
-}
-
 /// A row as a line of `devices.txt`. An empty cell is an omitted field.
-fn device(fields: &[Field<'_>], cells: &[String]) -> Result<Value, String> {
+fn device(fields: &[Option<Field>], cells: &[String]) -> Result<Value, String> {
     let mut device = json!({});
     for (field, cell) in fields.iter().zip(cells) {
         let cell = csv_table::without_formula(cell.trim());
-        if !field.is_empty() && !cell.is_empty() {
+        if let Some(field) = field.as_ref().filter(|_| !cell.is_empty()) {
             // OpenSSL prints thumbprints with colons.
-            let is_thumbprint = field.starts_with(&["authentication", THUMBPRINTS]);
-            let value = if is_thumbprint { cell.replace([':', ' '], "") } else { cell.to_owned() };
-            *field.iter().fold(&mut device, |object, name| &mut object[*name]) = value.into();
+            let is_thumbprint = field.path[0] == "authentication" && field.path[1] == THUMBPRINTS;
+            let value =
+                if is_thumbprint { cell.replace([':', ' '], "").into() } else { field.value(cell)? };
+            *field.path.iter().fold(&mut device, |object, name| &mut object[name.as_str()]) = value;
         }
     }
     let id = device["id"].as_str().ok_or("the device ID is empty")?;
@@ -163,9 +106,8 @@ fn device(fields: &[Field<'_>], cells: &[String]) -> Result<Value, String> {
         && authentication.get("type").is_none()
     {
         if authentication.get("symmetricKey").is_some() {
-            return Err(
-                "the row has both a key and a thumbprint: add the column authenticationType".to_owned()
-            );
+            return Err("the row has both a key and a thumbprint: ignore one column with --column 'HEADER='"
+                .to_owned());
         }
         authentication["type"] = "selfSigned".into();
     }
@@ -194,18 +136,43 @@ fn require_credential(mut device: Value) -> Result<Value, String> {
     Ok(device)
 }
 
+/// Chooses the mode that merges the row. Azure's modes replace all tags, all desired properties, and both thumbprints.
+fn merging(mut device: Value) -> Result<Value, String> {
+    let mode = device["importMode"].as_str().map_or(Ok(ImportMode::CreateOrUpdate), str::parse)?;
+    let has = |name: &str| device.get(name).is_some();
+    let needs_merge = has("tags") || has("properties") || device["authentication"].get(THUMBPRINTS).is_some();
+    let merging = match mode {
+        ImportMode::CreateOrUpdate if needs_merge => ImportMode::CreateOrMerge,
+        ImportMode::Update if needs_merge => ImportMode::Merge,
+        ImportMode::UpdateTwin
+            if ["authentication", "status", "statusReason", "modelId"].into_iter().any(has) =>
+        {
+            return Err("the mode updateTwin changes only tags and desired properties: use the mode update"
+                .to_owned());
+        }
+        _ => return Ok(device),
+    };
+    device["importMode"] = merging.as_str().into();
+    Ok(device)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// The converted lines and the notes, or the error.
     fn converted(bytes: &[u8]) -> Result<(Vec<Value>, Vec<String>), String> {
+        mapped(bytes, &[])
+    }
+
+    fn mapped(bytes: &[u8], columns: &[&str]) -> Result<(Vec<Value>, Vec<String>), String> {
+        let mappings = columns.iter().map(|text| Mapping::parse(text)).collect::<Result<Vec<_>, _>>()?;
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
         file.rewind().unwrap();
         assert!(is_csv(&file).unwrap());
         let (path, mut preview) = (Path::new("list.csv"), Preview::default());
-        let file = convert(path, file, &mut preview).map_err(|error| error.to_string())?;
+        let file = convert(path, file, &mappings, &mut preview).map_err(|error| error.to_string())?;
         let error = preview.require_valid(path).unwrap_err().to_string();
         if error.contains("invalid lines") {
             return Err(error);
@@ -221,8 +188,8 @@ mod tests {
     fn spellings_of_a_list_give_the_same_devices() {
         let plain = "deviceId,primaryKey,thumbprint,tags.Site\n007,a2V5,,01\n008,,AB:CD,\n";
         let expected = [
-            json!({"id": "007", "authentication": {"symmetricKey": {"primaryKey": "a2V5"}}, "tags": {"Site": "01"}}),
-            json!({"id": "008", "authentication": {"type": "selfSigned", THUMBPRINTS: {"primaryThumbprint": "ABCD"}}}),
+            json!({"id": "007", "importMode": "createOrMerge", "authentication": {"symmetricKey": {"primaryKey": "a2V5"}}, "tags": {"Site": "01"}}),
+            json!({"id": "008", "importMode": "createOrMerge", "authentication": {"type": "selfSigned", THUMBPRINTS: {"primaryThumbprint": "ABCD"}}}),
         ];
         let texts = [
             plain.to_owned(),
@@ -243,11 +210,46 @@ mod tests {
     }
 
     #[test]
+    fn cells_are_merged_at_any_depth_and_keep_their_text() {
+        let text = "id,tags.place.city,tags.fw,desired.limits.low:number,properties.desired.eco:boolean,importMode\n\
+                    a,Lyon,1.10,-18.5,TRUE\nb,,007,,,update\nc,,1,,,create\n";
+        let desired = json!({"limits": {"low": -18.5}, "eco": true});
+        let expected = [
+            json!({"id": "a", "importMode": "createOrMerge", "tags": {"place": {"city": "Lyon"}, "fw": "1.10"},
+                "properties": {"desired": desired}}),
+            json!({"id": "b", "importMode": "merge", "tags": {"fw": "007"}}),
+            json!({"id": "c", "importMode": "create", "tags": {"fw": "1"}}),
+        ];
+        assert_eq!(converted(text.as_bytes()).unwrap().0[1..], expected);
+    }
+
+    #[test]
+    fn a_manufacturers_headers_are_mapped() {
+        let text = b"ID;Serial No.;Symmetric Key;State;Lot\n1;007;a2V5;Texas;01\n";
+        let columns = ["id=", "serial no.=deviceId", "Symmetric Key=primaryKey", "State=", "Lot=tags.lot"];
+        let (lines, notes) = mapped(text, &columns).unwrap();
+        let keys = json!({"symmetricKey": {"primaryKey": "a2V5"}});
+        let expected = json!({"id": "007", "importMode": "createOrMerge", "authentication": keys, "tags": {"lot": "01"}});
+        assert_eq!((&lines[1], notes.len()), (&expected, 0));
+        for (columns, expected) in [
+            (&["Serial=deviceId"][..], "no line has the column \"Serial\""),
+            (&["Batch=tags.a"], "--column names \"Batch\", but the columns are"),
+            (&["deviceId=Serial No."], "\"Serial No.\" is not a field"),
+            (&["Lot=tags.a", "lot=tags.b"], "twice"),
+            (&["Serial No.=deviceId"], "ignore it with --column 'ID='"),
+            (&["ID=", "Symmetric Key=", "State="], "no column has the device ID"),
+        ] {
+            let error = mapped(text, columns).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
     fn braces_and_quotes_in_cells() {
         let text = "uuid,id,tags.a,tags.b\n{12AB-34},a, \"x, \"\"y\"\", \"\"\",7\"\n{56},b, \"1,2\"\n";
         let (lines, _) = converted(text.as_bytes()).unwrap();
-        assert_eq!(lines[1], json!({"id": "a", "tags": {"a": "x, \"y\", \"", "b": "7\""}}));
-        assert_eq!(lines[2], json!({"id": "b", "tags": {"a": "1,2"}}));
+        assert_eq!(lines[1]["tags"], json!({"a": "x, \"y\", \"", "b": "7\""}));
+        assert_eq!(lines[2], json!({"id": "b", "importMode": "createOrMerge", "tags": {"a": "1,2"}}));
         assert!(
             ["{", "{}", r#"{"id":1}"#, "{id:1}", "{a:1}"].iter().all(|line| begins_object(line.as_bytes()))
         );
@@ -276,7 +278,7 @@ mod tests {
         let expected = [
             "note: the line is skipped, because it comes before the names of the columns (line 1)",
             "note: the line is skipped, because it repeats the names of the columns (line 6)",
-            "note: the unknown column \"remark\" is ignored (line 2)",
+            "note: the unknown column \"remark\" is ignored; --column 'remark=tags.NAME' would import it (line 2)",
         ];
         assert_eq!(notes, expected);
     }
@@ -294,6 +296,16 @@ mod tests {
             ("\nID,Device ID\n1,a\n", "line 2: the columns \"ID\" and \"Device ID\""),
             ("id,Symmetric Key\na,b\n", "line 1: the column \"Symmetric Key\" is unknown"),
             ("id,key\n8.67543e+14,\n", "line 2: a spreadsheet has rounded"),
+            ("id,authenticationType,Symmetric Key\na,sas,b\n", "--column 'Symmetric Key=FIELD'"),
+            ("id,key,Key 2\na,b,c\n", "the column \"Key 2\" is unknown"),
+            ("id,Active\na,no\n", "the column \"Active\" is unknown"),
+            ("id,Zustand\na,Disabled\n", "the column \"Zustand\" is unknown"),
+            ("id,\na,AAECAwQFBgcICQoLDA0ODw==\n", "column 2 has no name"),
+            ("id,tag.site\na,b\n", "the twin's columns are"),
+            ("id,tags.a,tags.a.b\na,b,c\n", "set the same field"),
+            ("id;desired.t:number\na;1,5\n", "line 2: properties.desired.t must be a number"),
+            ("id,status,importMode\na,disabled,updateTwin\n", "line 2: the mode updateTwin"),
+            ("PK\u{3}\u{4}", "save the list as CSV"),
             ("serial,key\na,b\n", "a column named deviceId"),
         ] {
             let error = converted(text.as_bytes()).unwrap_err();

@@ -1,6 +1,6 @@
 //! Adds up the hub's checks of all pieces of a file, and describes what an import would do.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::BuildHasher;
 use std::path::Path;
 
@@ -15,6 +15,8 @@ const ERRORS_SHOWN: usize = 20;
 const EXAMPLES: usize = 3;
 /// More lines than this need a confirmation.
 const UNCONFIRMED_MAX: u64 = 1000;
+/// How many different effects with the same verb are named for each kind of change.
+const EFFECTS_MAX: usize = 40;
 const DELETIONS: &str = "identities to delete";
 
 /// Why a line is invalid or wasn't applied. The line number counts from the start of its piece.
@@ -39,6 +41,55 @@ struct ValidLine {
     /// `DEVICE` or `DEVICE/MODULE`.
     identity: String,
     action: String,
+    /// Phrases such as `removes tags.site`. The hub omits them for a caller who may not read devices.
+    #[serde(default)]
+    effects: Vec<String>,
+}
+
+/// A number of lines, and the identities of the first lines.
+#[derive(Default)]
+struct Tally {
+    count: u64,
+    examples: Vec<String>,
+}
+
+impl Tally {
+    fn add(&mut self, identity: &str) {
+        self.count += 1;
+        if self.examples.len() < EXAMPLES {
+            self.examples.push(identity.to_owned());
+        }
+    }
+
+    fn describe(&self, title: &str) -> String {
+        let more = if self.count > EXAMPLES as u64 { ", …" } else { "" };
+        format!("{}: {} ({}{more})", escape::line(title), self.count, self.examples.join(", "))
+    }
+}
+
+/// The lines of one kind of change.
+#[derive(Default)]
+struct Change {
+    lines: Tally,
+    effects: BTreeMap<String, Tally>,
+}
+
+impl Change {
+    fn add(&mut self, valid: ValidLine) {
+        self.lines.add(&valid.identity);
+        let mut effects = BTreeSet::new();
+        for effect in valid.effects {
+            // Files can name any number of twin values. Additions must not crowd out the other effects.
+            let verb = effect.split(' ').next().unwrap_or_default();
+            let is_crowded = effect.contains('.')
+                && !self.effects.contains_key(&effect)
+                && self.effects.keys().filter(|known| known.starts_with(verb)).count() >= EFFECTS_MAX;
+            let effect = if is_crowded { format!("{verb} further values") } else { effect };
+            if effects.insert(effect.clone()) {
+                self.effects.entry(effect).or_default().add(&valid.identity);
+            }
+        }
+    }
 }
 
 /// How many lines a note applies to, and the first of them.
@@ -73,8 +124,9 @@ impl Checked {
 pub(super) struct Preview {
     /// All lines, including blank lines.
     pub(super) lines: u64,
-    /// The number of lines and some identities, for each kind of change.
-    changes: BTreeMap<&'static str, (u64, Vec<String>)>,
+    /// Whether the lines change only the values that they have.
+    pub(super) merges: bool,
+    changes: BTreeMap<&'static str, Change>,
     notes: BTreeMap<String, Occurrences>,
     /// The line that writes each identity. A hash of the ID needs less memory than the ID.
     written: HashMap<u64, u64>,
@@ -96,17 +148,15 @@ impl Preview {
             let kind = match (valid.action.as_str(), valid.identity.contains('/')) {
                 ("delete", _) => DELETIONS,
                 ("updateTwin", _) => "twins to update",
+                (_, true) if self.merges => "modules to create or update",
+                (_, false) if self.merges => "devices to create or update",
                 (_, true) => "modules to create or overwrite",
                 (_, false) => "devices to create or overwrite",
             };
             if valid.action == "write" {
                 self.check_repetition(&valid);
             }
-            let (count, examples) = self.changes.entry(kind).or_default();
-            *count += 1;
-            if examples.len() < EXAMPLES {
-                examples.push(valid.identity);
-            }
+            self.changes.entry(kind).or_default().add(valid);
         }
         self.lines += piece.lines;
     }
@@ -163,16 +213,13 @@ impl Preview {
 
     pub(super) fn needs_confirmation(&self) -> bool {
         self.changes.contains_key(DELETIONS)
-            || self.changes.values().map(|(count, _)| count).sum::<u64>() > UNCONFIRMED_MAX
+            || self.changes.values().map(|change| change.lines.count).sum::<u64>() > UNCONFIRMED_MAX
     }
 
     pub(super) fn describe(&self) -> Vec<String> {
-        let changes = self.changes.iter().map(|(kind, (count, examples))| {
-            format!(
-                "{kind}: {count} ({}{})",
-                examples.join(", "),
-                if *count > EXAMPLES as u64 { ", …" } else { "" }
-            )
+        let changes = self.changes.iter().flat_map(|(kind, Change { lines, effects })| {
+            let effects = effects.iter().map(|(effect, tally)| format!("  {}", tally.describe(effect)));
+            std::iter::once(lines.describe(kind)).chain(effects)
         });
         let notes = self.notes.iter().map(|(text, Occurrences { count, line })| {
             let more = if *count > 1 { format!(" and {} more", count - 1) } else { String::new() };
@@ -187,6 +234,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn effects_are_counted_and_additions_do_not_hide_a_removal() {
+        let line = |id: &str, effects: Vec<String>| json!({"line": 1, "identity": id, "action": "write", "effects": effects});
+        let many = (0..EFFECTS_MAX + 2).map(|number| format!("adds tags.t{number}")).collect();
+        let removal = || vec!["removes tags.site".to_owned()];
+        let valid = [line("a", many), line("b", removal()), line("c", removal())];
+        let mut preview = Preview { merges: true, ..Preview::default() };
+        preview.add(
+            serde_json::from_value(json!({"lines": 3, "valid": valid, "errors": [], "notes": {}})).unwrap(),
+        );
+        let lines = preview.describe();
+        assert_eq!(lines[..2], ["devices to create or update: 3 (a, b, c)", "  adds further values: 1 (a)"]);
+        assert_eq!(lines[EFFECTS_MAX + 2..], ["  removes tags.site: 2 (b, c)"]);
+    }
 
     #[test]
     fn pieces_add_up() {

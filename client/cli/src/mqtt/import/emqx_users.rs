@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use fleetline_acl::hash::from_hex;
+use fleetline_iothub::access_fields::name_suggests_access;
 use serde_json::Value;
 
 use super::report::Report;
@@ -116,6 +117,12 @@ fn user(
     }
     let is_used = |column: &str| column == name_column || OTHER_COLUMNS.contains(&column);
     for column in values.keys().filter(|column| !is_used(column) && value(column).is_some()) {
+        if name_suggests_access(column) {
+            return Err(format!(
+                "the column {column:?} is unknown, but resembles a credential or a status: name it password, password_hash \
+                 or salt, or remove it. Leave out the users who must not log in"
+            ));
+        }
         report.note(&file.name, format!("the column {column:?} is ignored"));
     }
     let is_superuser = match value("is_superuser").unwrap_or_default().trim() {

@@ -239,6 +239,14 @@ fn invisible_characters_and_an_ignored_password_are_noted() {
 }
 
 #[test]
+fn a_column_that_resembles_a_credential_or_a_status_is_refused() {
+    for column in ["disabled", "Salt Value"] {
+        let users = format!("user_id,password,{column}\na,p,true");
+        assert_lines(&import(&[("users", &users)]).report.errors, &["resembles a credential or a status"]);
+    }
+}
+
+#[test]
 fn emqx_users_as_spreadsheets_save_them() {
     for text in [
         format!("user_id,password_hash,salt,is_superuser\na b,{SHA256},salt,true\n"),

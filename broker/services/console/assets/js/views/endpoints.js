@@ -19,8 +19,8 @@ export const routingStatus = () => hub.call("GET", "routing/status");
 /** @param {string} name */
 export const endpointPath = (name) => `routing/endpoints/${encodeURIComponent(name)}`;
 
-/** @param {Status} status */
-export const missingNodes = ({ missingNodes: nodes }) => nodes.length > 0 && note(`The counts of node ${nodes.join(", ")} are missing.`);
+/** @param {{missingNodes?: number[]}} status */
+export const missingNodes = ({ missingNodes: nodes = [] }) => nodes.length > 0 && note(`The counts of node ${nodes.join(", ")} are missing.`);
 
 /** @param {Endpoint} endpoint */
 const health = (endpoint) => [
@@ -132,6 +132,7 @@ export function endpoint(element, [name]) {
       ["Backlog", (one) => count(one.backlog), "num"],
       ["Error", (one) => one.error, "wraps"],
     ]),
+    missingNodes(found),
   ], REFRESH_MS);
   append(element, [h("div", { class: "page" }, detailHeading("endpoints", name), panel("Endpoint", store.session.may.changeRoutes && actions(name, loader.refresh), content))]);
   return { title: name, leave: loader.leave };

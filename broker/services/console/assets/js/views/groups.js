@@ -58,6 +58,10 @@ function kafkaGroups(answer) {
   return [table, answer.more && note("The list has only the most recently used groups.")];
 }
 
+/** @param {{missingPartitions?: number[]}} answer */
+const gapNotice = ({ missingPartitions = [] }) =>
+  missingPartitions.length > 0 && note(`Groups and offsets may be missing: no answer from partition ${missingPartitions.join(", ")}.`);
+
 /**
  * The page `#/groups`.
  * @param {HTMLElement} element
@@ -70,7 +74,7 @@ export function groups(element) {
   append(element, [h("div", { class: "page" }, panel("Consumer groups", null, list, remark), kafkaList && panel("Kafka groups", null, kafkaList))]);
   const kafka = kafkaList ? loadInto(kafkaList, () => hub.call("GET", "hub/kafka-groups"), kafkaGroups, KAFKA_REFRESH_MS) : null;
   const own = loadInto(list, () => api.get("groups"), (answer) => {
-    if (answer.names.length === 0) return empty("group", "No consumer groups", "A group appears here when a consumer or a function reads with it.");
+    if (answer.names.length === 0) return gapNotice(answer) || empty("group", "No consumer groups", "A group appears here when a consumer or a function reads with it.");
     /** @type {Group[]} */
     const all = answer.names.map((/** @type {string} */ name) => answer.groups.find((/** @type {Group} */ one) => one.group === name) ?? { group: name });
     const table = dataTable("Consumer groups", all, [
@@ -80,7 +84,7 @@ export function groups(element) {
       ["Partitions", (group) => count(group.partitions?.length), "num only-wide"],
       ["Lag (records)", (group) => count(group.lag), "num"],
     ]);
-    return [table, answer.more && note("The list doesn't show the lag of all groups. Open a group to see its lag.")];
+    return [table, gapNotice(answer), answer.more && note("The list doesn't show the lag of all groups. Open a group to see its lag.")];
   }, REFRESH_MS);
   return {
     leave() {
@@ -163,7 +167,10 @@ function groupDetails(group, refresh) {
 export function group(element, [name]) {
   const content = h("div", { class: "stack" });
   append(element, [h("div", { class: "page" }, detailHeading("groups", name), content)]);
-  const loader = loadInto(content, () => api.get(`groups?group=${encodeURIComponent(name)}`), ({ groups: [found] }) =>
-    found ? groupDetails(found, loader.refresh) : empty("group", "Group not found", "No consumer group with this name has an offset."), REFRESH_MS);
+  const loader = loadInto(content, () => api.get(`groups?group=${encodeURIComponent(name)}`), (answer) => {
+    const [found] = answer.groups;
+    if (found) return [gapNotice(answer), groupDetails(found, loader.refresh)];
+    return gapNotice(answer) || empty("group", "Group not found", "No consumer group with this name has an offset.");
+  }, REFRESH_MS);
   return { title: name, leave: loader.leave };
 }

@@ -8,7 +8,6 @@ import * as store from "../store.js";
 import { badge, button, dataTable, detailHeading, facts, link, loadInto, note } from "../widgets.js";
 
 const REFRESH_MS = 2000;
-/** The hub's page size. */
 const JOBS_MAX = 100;
 const FAILURES_MAX = 100;
 const STATUS_COLORS = { running: "good", completed: "good", failed: "bad", cancelled: "warn" };
@@ -38,7 +37,7 @@ export function jobs(element) {
   const render = (/** @type {Job[]} */ found) => {
     if (found.length === 0) return empty("play", "No jobs", "A job changes the twins of many devices, or invokes a method on them. Create a job with fleetline job.");
     return [
-      dataTable("Jobs", found, [
+      dataTable("Jobs", found.slice(0, JOBS_MAX), [
         ["Job", (job) => link("jobs", job.jobId), "wraps"],
         ["Status", status],
         ["Does", work, "only-wide"],
@@ -47,11 +46,11 @@ export function jobs(element) {
         ["Waiting", (job) => count(job.deviceJobStatistics?.pendingCount), "only-wide num"],
         ["Start", (job) => date(Date.parse(job.startTime)), "only-wide nowrap"],
       ]),
-      found.length >= JOBS_MAX && note(`These are the newest ${JOBS_MAX} jobs. \`fleetline job list\` prints all jobs.`),
+      found.length > JOBS_MAX && note(`These are the newest ${JOBS_MAX} jobs. \`fleetline job list\` prints all jobs.`),
     ];
   };
   append(element, [h("div", { class: "page" }, panel("Jobs", null, list))]);
-  return loadInto(list, () => hub.call("GET", "jobs/v2/query"), render, REFRESH_MS);
+  return loadInto(list, () => hub.firstRows("GET", "jobs/v2/query", JOBS_MAX + 1), render, REFRESH_MS);
 }
 
 /**
@@ -62,7 +61,7 @@ export function jobs(element) {
 function failuresOf(id) {
   const literal = id.replace(/['\\]/g, "\\$&");
   const query = `SELECT TOP ${FAILURES_MAX} * FROM devices.jobs WHERE jobId = '${literal}' AND status = 'failed'`;
-  return hub.call("POST", "devices/query", { query });
+  return hub.firstRows("POST", "devices/query", FAILURES_MAX, { query });
 }
 
 /**

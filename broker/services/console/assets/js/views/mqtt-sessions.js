@@ -90,16 +90,23 @@ export const sessionTable = (sessions, refresh) =>
     ["Actions", (session) => sessionActions(session, refresh, "quiet"), "actions only-wide"],
   ]);
 
-/** @param {{client: string, node: number, waiting: number, behind: number, dropped: number}[]} rows */
-function slowTable(rows) {
-  if (rows.length === 0) return note("All connected clients keep up with their messages.");
-  return dataTable("Slow clients", rows, [
+/** The slow clients, and why some are missing. */
+async function slowClients() {
+  const { body, headers } = await hub.ask("GET", "hub/mqtt/slow");
+  return { rows: body, gap: headers.get("x-fleetline-incomplete") };
+}
+
+/** @param {{rows: {client: string, node: number, waiting: number, behind: number, dropped: number}[], gap: string | null}} answer */
+function slowTable({ rows, gap }) {
+  const notice = gap !== null && note(`The list is incomplete: ${gap}.`);
+  if (rows.length === 0) return notice || note("All connected clients keep up with their messages.");
+  return [dataTable("Slow clients", rows, [
     ["Client ID", (row) => link("mqtt-sessions", row.client)],
     ["Node", (row) => row.node, "only-wide"],
     ["Queued", (row) => count(row.waiting), "num"],
     ["Backlog", (row) => count(row.behind), "num"],
     ["Dropped (QoS 0)", (row) => count(row.dropped), "num"],
-  ]);
+  ]), notice];
 }
 
 /**
@@ -133,7 +140,7 @@ export function mqttSessions(element) {
     showMatches();
     return sessions.length > 0 ? matches : empty("link", "No sessions", "No standard MQTT client is connected or has a persistent session.");
   });
-  const slowLoader = loadInto(slow, () => hub.call("GET", "hub/mqtt/slow"), slowTable);
+  const slowLoader = loadInto(slow, slowClients, slowTable);
   return { leave: () => [sessionLoader, slowLoader].forEach((loader) => loader.leave()) };
 }
 

@@ -7,7 +7,6 @@ import { lines, spark } from "../chart.js";
 import { worldMap } from "../map.js";
 import * as store from "../store.js";
 import { plural } from "../widgets.js";
-import { nodeReports } from "./nodes.js";
 import { troublePanel } from "./trouble.js";
 
 const SPARK_POINTS = 120;
@@ -57,9 +56,9 @@ function tiles() {
     partitions.set(`${led}`, `of ${stream.length} up`, worst?.text ?? `${plural(status.nodes.length, "node")} up${lag > 0 ? ` · replica lag ${count(lag)}` : ""}`, worst?.kind);
   };
   const showMqtt = async (signal) => {
-    const reports = await nodeReports(signal);
+    const { nodes: reports, unavailable = [] } = await api.get("nodes", signal);
     const total = (name) => reports.reduce((sum, report) => sum + report.mqtt[name], 0);
-    mqtt.set(count(total("connections")), "", plural(total("subscriptions"), "subscription"));
+    mqtt.set(count(total("connections")), "", unavailable.length > 0 ? "some nodes don't answer" : plural(total("subscriptions"), "subscription"));
   };
   const element = h("div", { class: "tiles" }, [rates, out, volume, devices, mqtt, partitions].map((one) => one.element));
   const begin = () => {

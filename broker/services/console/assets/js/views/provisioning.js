@@ -37,7 +37,7 @@ function allocation(enrollment) {
  * @param {string} path
  * @returns {Promise<any[]>}
  */
-const firstRows = (method, path) => hub.call(method, path, undefined, { "x-ms-max-item-count": String(ROWS_MAX + 1) });
+const firstRows = (method, path) => hub.firstRows(method, path, ROWS_MAX + 1);
 
 /**
  * @param {unknown[]} rows

@@ -1,13 +1,16 @@
 // SignalR hubs: their connections and traffic, and the configured upstreams and bridges.
 
+import * as api from "../api.js";
 import { append, empty, h, panel } from "../dom.js";
 import { count } from "../format.js";
 import * as hubSettings from "../hub-settings.js";
 import * as store from "../store.js";
 import { dataTable, facts, loadInto, note } from "../widgets.js";
-import { chip, nodeReports } from "./nodes.js";
+import { chip } from "./nodes.js";
 
 const REFRESH_MS = 3000;
+/** The most hubs in the report of a node. */
+const HUBS_MAX = 100;
 
 /** @typedef {{node: number} & import("./nodes.js").NodeReport["signalr"]} NodeTraffic */
 
@@ -63,8 +66,13 @@ export function signalr(element) {
   const traffic = h("div", { class: "stack" });
   const configuration = h("div", { class: "stack" });
   append(element, [h("div", { class: "page" }, traffic, configuration)]);
-  const request = async () => (await nodeReports()).map((report) => ({ node: report.node, ...report.signalr }));
-  const loaders = [loadInto(traffic, request, trafficPanels, REFRESH_MS)];
+  /** @param {{nodes: import("./nodes.js").NodeReport[], unavailable?: number[]}} answer */
+  const render = ({ nodes, unavailable = [] }) => [
+    trafficPanels(nodes.map((report) => ({ node: report.node, ...report.signalr }))),
+    unavailable.length > 0 && note(`The hubs and the traffic of node ${unavailable.join(", ")} are missing, because it didn't answer.`),
+    nodes.some((report) => Object.keys(report.signalr.hubs).length >= HUBS_MAX) && note(`At most ${HUBS_MAX} hubs of each node are listed.`),
+  ];
+  const loaders = [loadInto(traffic, () => api.get("nodes"), render, REFRESH_MS)];
   if (store.session.may.settings) loaders.push(loadInto(configuration, () => hubSettings.read("signalr"), ({ value }) => configurationPanels(value)));
   return { leave: () => loaders.forEach((loader) => loader.leave()) };
 }
