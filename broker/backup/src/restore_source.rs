@@ -155,28 +155,49 @@ impl<'a> RestoreSource<'a> {
         self.warnings.lock().iter().map(|warning| format!("warning: {warning}")).collect()
     }
 
-    /// The warning for a restore that doesn't reach the requested time. `incomplete` names the data that the entries of
-    /// [`RestoreSource::later`] haven't brought up to that time.
-    pub fn unreached_time_warning(&self, incomplete: &[String]) -> Option<String> {
-        let reached_ms = self.backup.cut.as_ref().map_or(self.backup.made_ms, |cut| cut.time_ms);
+    /// The time up to which the chosen backup has everything.
+    fn reached_ms(&self) -> u64 {
         // The cut has the hub's time, which can be behind the clock of the machine that made the backup.
-        let at = format_time(self.at_ms.filter(|at| *at > reached_ms.max(self.backup.made_ms))?);
-        let effect = match self.later {
-            None => format!("The hub is restored as of {}", format_time(reached_ms)),
-            Some(_) if incomplete.is_empty() => return None,
-            Some(_) => {
-                let more = incomplete.len().saturating_sub(INCOMPLETE_NAMED_MAX);
-                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-                let names = incomplete[..incomplete.len().min(INCOMPLETE_NAMED_MAX)].join(", ");
-                format!(
-                    "The backups are complete only up to {} for {names}{more}",
-                    format_time(self.backup.made_ms)
-                )
-            }
-        };
-        let advice = match self.next {
+        self.backup.cut.as_ref().map_or(0, |cut| cut.time_ms).max(self.backup.made_ms)
+    }
+
+    /// The requested time, if it is after the chosen backup.
+    fn later_time(&self) -> Option<String> {
+        self.at_ms.filter(|at| *at > self.reached_ms()).map(format_time)
+    }
+
+    /// Refuses a time after the newest backup, or before a backup that can't continue the chosen backup.
+    ///
+    /// # Errors
+    /// It names the times that can be restored.
+    pub fn refuse_unreached_time(&self) -> Result<(), ArchiveError> {
+        let Some(at) = self.later_time().filter(|_| self.later.is_none()) else { return Ok(()) };
+        Err(refused(format!(
+            "no backup reaches {at}. To restore the last backup before that time, pass --at {}. {}",
+            format_time(self.backup.made_ms),
+            self.advice()
+        )))
+    }
+
+    /// The warning for a restore between two backups. `incomplete` names the data that the entries of
+    /// [`RestoreSource::later`] haven't brought up to the requested time.
+    pub fn unreached_time_warning(&self, incomplete: &[String]) -> Option<String> {
+        let at = self.later_time().filter(|_| !incomplete.is_empty())?;
+        let more = incomplete.len().saturating_sub(INCOMPLETE_NAMED_MAX);
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        let names = incomplete[..incomplete.len().min(INCOMPLETE_NAMED_MAX)].join(", ");
+        Some(format!(
+            "warning: some data doesn't reach {at}. The backups are complete only up to {} for {names}{more}, and later changes \
+             are missing. {}",
+            format_time(self.backup.made_ms),
+            self.advice()
+        ))
+    }
+
+    fn advice(&self) -> String {
+        match self.next {
             None => "If the original hub still runs or can be started, first make one more backup of it with `fleetline backup \
-                     create`, and then restore again into an empty directory"
+                     create`, and then restore again"
                 .to_owned(),
             Some(next) => format!(
                 "A new backup can't fill this gap, and the next {} state is --at {}. If the original hub still runs, make \
@@ -184,8 +205,7 @@ impl<'a> RestoreSource<'a> {
                 if next.is_partial() { "partial" } else { "complete" },
                 format_time(next.made_ms)
             ),
-        };
-        Some(format!("warning: no backup reaches {at}. {effect}, and later changes are missing. {advice}"))
+        }
     }
 
     /// Adds a warning for the operator.
@@ -284,7 +304,7 @@ mod tests {
     use crate::manifest::Cut;
 
     /// Backups begin at the seconds 10, 20 and 30, and are cut two seconds later. The hub was recovered before the last backup.
-    fn warning(at_ms: Option<u64>, incomplete: &[String]) -> Option<String> {
+    fn warning(at_ms: Option<u64>, incomplete: &[String]) -> Result<Option<String>, ArchiveError> {
         let backup = |(made_ms, era): (u64, u32)| {
             let cut = Some(Cut { time_ms: made_ms + 2000, groups: Default::default() });
             Backup { era, cut, ..Backup::new(made_ms) }
@@ -294,36 +314,35 @@ mod tests {
         let store: Store = Arc::new(InMemory::new());
         let options = RestoreOptions { at_ms, ..RestoreOptions::default() };
         let source = RestoreSource::choose(&store, &catalog, None, &options, PathBuf::new(), u32::MAX);
-        source.unwrap().unreached_time_warning(incomplete)
+        let source = source.unwrap();
+        source.refuse_unreached_time().map(|()| source.unreached_time_warning(incomplete))
     }
 
     #[test]
     fn a_time_that_the_backups_reach_causes_no_warning() {
         for at_ms in [None, Some(15_000), Some(20_000), Some(30_000), Some(32_000)] {
-            assert_eq!(warning(at_ms, &[]), None, "{at_ms:?}");
+            assert_eq!(warning(at_ms, &[]).unwrap(), None, "{at_ms:?}");
         }
     }
 
     #[test]
-    fn a_time_after_the_newest_backup_or_in_a_gap_causes_a_warning() {
-        let stream = ["the stream orders".to_owned()];
-        for (at_ms, incomplete, effect, advice) in [
-            (32_001, &[][..], format!("as of {}", format_time(32_000)), "restore again".to_owned()),
-            (
-                25_000,
-                &[][..],
-                format!("as of {}", format_time(22_000)),
-                format!("--at {}", format_time(30_000)),
-            ),
-            (
-                15_000,
-                &stream[..],
-                format!("up to {} for the stream orders", format_time(10_000)),
-                format!("--at {}", format_time(20_000)),
-            ),
-        ] {
-            let warning = warning(Some(at_ms), incomplete).unwrap();
-            assert!(warning.contains(&effect) && warning.contains(&advice), "{warning}");
+    fn a_time_after_the_newest_backup_or_in_a_gap_is_refused() {
+        let flag = |ms| format!("--at {}", format_time(ms));
+        for (at_ms, before, advice) in
+            [(32_001, 30_000, "restore again".to_owned()), (25_000, 20_000, flag(30_000))]
+        {
+            let error = warning(Some(at_ms), &[]).unwrap_err().to_string();
+            assert!(error.contains(&flag(before)) && error.contains(&advice), "{error}");
         }
+    }
+
+    #[test]
+    fn data_that_the_later_backup_lacks_is_named() {
+        let warning = warning(Some(15_000), &["the stream orders".to_owned()]).unwrap().unwrap();
+        assert!(
+            warning.contains(&format!("up to {} for the stream orders", format_time(10_000))),
+            "{warning}"
+        );
+        assert!(warning.contains(&format!("--at {}", format_time(20_000))), "{warning}");
     }
 }

@@ -33,6 +33,9 @@ pub enum InvalidOutput {
     /// A command asks for an unknown kind of feedback.
     #[error("ack {0} must be none, positive, negative or full")]
     UnknownAck(String),
+    /// A command asks for a lifetime above this limit.
+    #[error("ttlSeconds must be at most {0}, which is maxTtlSeconds in the hub setting cloud-to-device")]
+    LifetimeTooLong(u64),
     /// The named stream was deleted or never created.
     #[error("the stream {0:?} doesn't exist")]
     UnknownStream(String),

@@ -107,6 +107,8 @@ pub struct Cause<'a> {
     pub hub: &'a str,
     /// The time, in milliseconds since 1970.
     pub now_ms: u64,
+    /// The longest lifetime of a command.
+    pub ttl_seconds_max: u64,
 }
 
 impl Cause<'_> {
@@ -275,6 +277,9 @@ impl Cause<'_> {
             value.map(|value| SystemPropertyRow { id: id.number().into(), value })
         };
         let properties = command.properties.into_iter().map(|(name, value)| Property { name, value });
+        if command.ttl_seconds.is_some_and(|ttl| ttl > self.ttl_seconds_max) {
+            return Err(InvalidOutput::LifetimeTooLong(self.ttl_seconds_max));
+        }
         let expires_ms =
             command.ttl_seconds.map_or(0, |ttl| self.now_ms.saturating_add(ttl.saturating_mul(1000)));
         let row = CommandRow {
@@ -356,6 +361,7 @@ mod tests {
         device: None,
         hub: "h",
         now_ms: 1_000,
+        ttl_seconds_max: 5,
     };
 
     /// A device of a partition.
@@ -492,6 +498,8 @@ mod tests {
             ..EventEffect::default()
         });
         assert!(CAUSE.place(vec![large]).is_err());
+        let long_lived = Cause { ttl_seconds_max: 4, ..CAUSE }.place(vec![command("d")]);
+        assert!(matches!(long_lived, Err(InvalidOutput::LifetimeTooLong(4))));
         let ack = Effect::Command(Box::new(CommandEffect {
             ack: Some("maybe".into()),
             ..CommandEffect::default()

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use fleetline_devices::Op;
 use fleetline_hub::cluster::Cluster;
+use fleetline_settings::definitions::cloud_to_device::CLOUD_TO_DEVICE;
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_types::PartitionId;
 
@@ -93,6 +94,7 @@ pub fn place_output(
         device: None,
         hub,
         now_ms: origin.now_ms,
+        ttl_seconds_max: settings.get(&CLOUD_TO_DEVICE).max_ttl_seconds,
     };
     let placed = cause.place(reader.read_json(json)?)?;
     Ok(PlacedOutput { changes: placed.own, remote: RemoteOutputs(placed.outside) })

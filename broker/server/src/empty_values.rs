@@ -5,7 +5,7 @@
 //!
 //! - An empty `--join` or `--seeds` is an error for a new node. A member of a cluster needs neither, and only warns.
 //! - A token file (`FLEETLINE_JOIN_FILE`) that is empty or missing counts like an empty `--join`.
-//! - An empty variable is ignored with a warning, because Compose and Kubernetes pass on variables that aren't set.
+//! - So does an empty `FLEETLINE_JOIN`, `FLEETLINE_JOIN_FILE` or `FLEETLINE_SEEDS`, unless a token or seeds are given elsewhere.
 //! - Other empty flags select the default, with a warning.
 
 use fleetline_cli::CliError;
@@ -33,7 +33,7 @@ pub fn join_token(
 /// Returns the warnings to log. `is_member` says whether the data directory already belongs to a cluster.
 ///
 /// # Errors
-/// When an empty flag would make the node start a new cluster.
+/// When an empty flag or variable would make the node start a new cluster.
 pub fn check(
     args: &ServeArgs,
     config: &NodeConfig,
@@ -66,11 +66,14 @@ pub fn check(
         Ok(_) => {}
     }
     if !is_member && !has_seeds && token == Ok(None) {
-        for name in [JOIN_VARIABLE, "FLEETLINE_JOIN_FILE", "FLEETLINE_SEEDS"]
-            .into_iter()
-            .filter(|name| is_empty(&variable(name)))
+        let has_no_items =
+            |name: &&str| variable(name).is_some_and(|text| variable_value(&text.replace(',', "")).is_none());
+        if let Some(name) =
+            [JOIN_VARIABLE, "FLEETLINE_JOIN_FILE", "FLEETLINE_SEEDS"].into_iter().find(has_no_items)
         {
-            warnings.push(format!("{name} is set but empty, so this node starts a new cluster"));
+            return Err(CliError::Usage(format!(
+                "{name} is set but empty\nhint: give it a value to join a cluster; to start a new cluster of one node, unset it"
+            )));
         }
     }
     for (flag, value) in
@@ -113,10 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_variable_warns_when_a_cluster_is_started() {
+    fn an_empty_variable_starts_no_cluster() {
         for name in [JOIN_VARIABLE, "FLEETLINE_SEEDS"] {
-            let warnings = checked(ServeArgs::default(), false, (name, "''")).unwrap();
-            assert_eq!(warnings, [format!("{name} is set but empty, so this node starts a new cluster")]);
+            for value in
+                ["", "''", " , "].into_iter().filter(|value| name != JOIN_VARIABLE || !value.contains(','))
+            {
+                let error = checked(ServeArgs::default(), false, (name, value)).unwrap_err().to_string();
+                assert!(error.contains(&format!("{name} is set but empty")), "{error}");
+            }
             for (args, is_member) in
                 [(ServeArgs::default(), true), (join("token"), false), (seeds("a"), false)]
             {

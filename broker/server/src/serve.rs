@@ -187,6 +187,13 @@ pub async fn run_node(args: ServeArgs, mut config: NodeConfig) -> Result<(), Cli
     fleetline_node::check_memory(&config).map_err(failed)?;
     // Joining and seeds open the directory before the node does.
     development::check_directory(&config).map_err(failed)?;
+    // A member keeps starting with the name that it has.
+    if !is_member && config.hub_name.parse::<std::net::IpAddr>().is_ok() {
+        return Err(CliError::Usage(format!(
+            "hub_name must be a host name, and {} is an IP address",
+            config.hub_name
+        )));
+    }
     warnings.extend(empty_values::check(&args, &config, is_member, variable)?);
     let token = empty_values::join_token(&args, variable).unwrap_or_default();
     let reserved_ports = free_ports::reserve(&mut config)?;

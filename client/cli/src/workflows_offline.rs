@@ -147,10 +147,11 @@ fn check(files: &AppFiles, only: Option<&str>) -> Result<(Vec<Workflow>, Report)
         }
     }
     let app = inputs.app.as_str();
-    let Checked { workflows, problems, warnings, unbound } = fleetline_workflow::check(
+    let Checked { workflows, mut problems, warnings, ignored, unbound } = fleetline_workflow::check(
         &project,
         &Bindings { app, allow_unbound: true, shows_responses: true, ..Bindings::default() },
     );
+    problems.extend(ignored);
     let labeled = |label: &str, list: &[Problem]| {
         list.iter().map(|problem| format!("{label}: {problem}")).collect::<Vec<_>>()
     };

@@ -50,6 +50,8 @@ pub struct Checked {
     pub problems: Vec<Problem>,
     /// Likely mistakes that don't prevent deployment.
     pub warnings: Vec<Problem>,
+    /// The parts that can't have an effect. A deployment must not add such a part, but a stored app runs without it.
+    pub ignored: Vec<Problem>,
     /// The connections that have to be bound, each with a kind that serves all its operations.
     pub unbound: BTreeMap<String, ConnectionKind>,
 }
@@ -112,6 +114,7 @@ pub fn check(project: &Project, bindings: &Bindings<'_>) -> Checked {
         }
         checked.problems.extend(locate(file, notes.problems));
         checked.warnings.extend(locate(file, notes.warnings));
+        checked.ignored.extend(locate(file, notes.ignored));
     }
     checked
 }
@@ -154,7 +157,7 @@ impl<'a> Subject<'a> {
         notes.accept(&root, measure("the parameters", &parameters, VALUE_BYTES_MAX));
         notes.accept(&root, measure("the definition", &file.definition, VALUE_BYTES_MAX))?;
         if let Some(ignored) = ignored_access_control(&file.name, &file.definition) {
-            notes.warning(&root.field(ACCESS_CONTROL), ignored);
+            notes.ignore(&root.field(ACCESS_CONTROL), ignored);
         }
         let (secure, plain): (Object, Object) =
             file.parameters.clone().into_iter().partition(|(name, _)| file.secure.contains(name));

@@ -107,8 +107,8 @@ impl Call {
         let given = self.header(LOCK_TIMEOUT).or_else(|| self.query.get(LOCK_TIMEOUT)).map(str::trim);
         let Some(text) = given.filter(|text| !text.is_empty()) else { return Ok(default_ms) };
         match text.parse::<u64>() {
-            Ok(secs @ 1..) => Ok(secs.min(LOCK_SECS_MAX) * 1000),
-            _ => Err(RestError::invalid(format!("{LOCK_TIMEOUT} is not a number of seconds"))),
+            Ok(secs @ 1..=LOCK_SECS_MAX) => Ok(secs * 1000),
+            _ => Err(RestError::invalid(format!("{LOCK_TIMEOUT} must be 1 to {LOCK_SECS_MAX} seconds"))),
         }
     }
 

@@ -26,6 +26,7 @@
 
 pub(super) mod blob_api;
 mod block_list;
+mod checksums;
 mod conditions;
 mod directory;
 mod disk_space;
@@ -42,6 +43,8 @@ mod quotas;
 mod service;
 pub(super) mod signed_url;
 mod spares;
+mod structured_body;
+mod unsupported;
 mod write;
 
 use std::collections::HashMap;

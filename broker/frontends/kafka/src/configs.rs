@@ -43,6 +43,7 @@ const DEFAULT_SOURCE: i8 = 5;
 /// The number of configs at which a DescribeConfigs response gets no further resource. No hub has more, but a request can
 /// repeat a name.
 const DESCRIBED_MAX: usize = 25_000;
+const MIN_IN_SYNC: &str = "min.insync.replicas";
 
 /// What topics get from the hub.
 #[derive(Clone, Copy)]
@@ -56,8 +57,28 @@ impl HubDefaults {
     pub(crate) fn of(client: Client<'_>) -> HubDefaults {
         let metadata = client.front.hub.metadata();
         let (retention_ms, retention_bytes) = metadata.retention.unzip();
-        let replicas = metadata.leaders.first().map_or(1, |(_, _, replicas)| replicas.len().max(1) as i16);
-        HubDefaults { retention_ms, retention_bytes, replicas }
+        let listed = metadata.leaders.first().map_or(1, |(_, _, replicas)| replicas.len().max(1) as i16);
+        // A partition has an even number of replicas only while a replica moves.
+        HubDefaults { retention_ms, retention_bytes, replicas: (listed - 1) | 1 }
+    }
+
+    /// Refuses a `min.insync.replicas` above the majority that stores a write before it is acknowledged. The value that the
+    /// topic had `before` passes, because tools write back the configs that they have read.
+    pub(crate) fn check_in_sync(
+        self,
+        before: Option<&str>,
+        configs: &StreamConfigs,
+    ) -> Result<(), StreamError> {
+        let (replicas, majority) = (self.replicas, i64::from(self.replicas / 2 + 1));
+        match configs.get(MIN_IN_SYNC).filter(|value| before != Some(value.as_str())) {
+            Some(value) if value.parse::<i64>().is_ok_and(|wanted| wanted > majority) => {
+                Err(StreamError::InvalidConfig(format!(
+                    "{MIN_IN_SYNC}={value}: use at most {majority}, because the hub acknowledges a write that {majority} of \
+                     {replicas} replicas have"
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -347,7 +368,7 @@ impl Change {
         self.check_topic(client)?;
         let mut catalog = StreamCatalog::clone(&client.front.hub.streams());
         named_streams::configure_in(&mut catalog, &self.name, |retention, configs| {
-            self.edit(retention, configs)
+            self.edit(HubDefaults::of(client), retention, configs)
         })
         .map_err(ChangeError::Stream)?;
         Ok(())
@@ -355,8 +376,10 @@ impl Change {
 
     async fn store(&self, client: Client<'_>) -> Result<(), Refusal> {
         self.check_topic(client)?;
-        let edit =
-            |retention: &mut StreamRetention, configs: &mut StreamConfigs| self.edit(retention, configs);
+        let defaults = HubDefaults::of(client);
+        let edit = |retention: &mut StreamRetention, configs: &mut StreamConfigs| {
+            self.edit(defaults, retention, configs)
+        };
         named_streams::configure(client.front.cluster.as_ref(), &self.name, edit).await?;
         Ok(())
     }
@@ -366,7 +389,13 @@ impl Change {
         require_named(client, &self.name)
     }
 
-    fn edit(&self, retention: &mut StreamRetention, configs: &mut StreamConfigs) -> Result<(), StreamError> {
+    fn edit(
+        &self,
+        defaults: HubDefaults,
+        retention: &mut StreamRetention,
+        configs: &mut StreamConfigs,
+    ) -> Result<(), StreamError> {
+        let in_sync = configs.get(MIN_IN_SYNC).cloned();
         let keeps_every_record = retention.keep_all && Compaction::of(configs).is_none();
         if self.api == ApiKey::AlterConfigs {
             *retention = StreamRetention::default();
@@ -376,6 +405,6 @@ impl Change {
         if keeps_every_record && retention.keep_all {
             Compaction::set(configs, false);
         }
-        Ok(())
+        defaults.check_in_sync(in_sync.as_deref(), configs)
     }
 }

@@ -27,6 +27,8 @@ const READY_WAIT_MAX: Duration = Duration::from_secs(10);
 const AUTOMATIC_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The partition count that asks for the default.
 const DEFAULT_COUNT: i32 = -1;
+/// The replication factor that asks for the default.
+const DEFAULT_FACTOR: i16 = -1;
 
 /// Authorizes a change of a stream, runs it, and writes its line in the audit log.
 pub(crate) async fn audited<T>(
@@ -184,7 +186,7 @@ async fn create(client: Client<'_>, topic: &CreatableTopic) -> Result<(NamedStre
     audited(client, "create stream", &topic.name, create).await
 }
 
-/// A new topic. The hub's replication factor applies, whatever is asked for.
+/// A new topic. It gets the hub's replication factor, which is at least the requested factor.
 struct Definition {
     partitions: u32,
     retention: StreamRetention,
@@ -203,11 +205,20 @@ impl Definition {
             let message = "the hub places the replicas itself; give a number of partitions instead";
             return Err(Refusal::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, message));
         }
+        let defaults = HubDefaults::of(client);
+        let (factor, replicas) = (topic.replication_factor, defaults.replicas);
+        if factor != DEFAULT_FACTOR && !(1..=replicas).contains(&factor) {
+            let message = format!(
+                "the replication factor {factor} can't be reached, because the hub's is {replicas}; ask for {replicas}, or for -1"
+            );
+            return Err(Refusal::new(ErrorCode::INVALID_REPLICATION_FACTOR, message));
+        }
         let partitions = match topic.num_partitions {
             DEFAULT_COUNT => client.front.devices.settings().get(&KAFKA).default_partitions,
             count => count.max(0) as u32,
         };
         let (retention, configs) = configs::of_new_topic(&topic.configs).map_err(ChangeError::Stream)?;
+        defaults.check_in_sync(None, &configs).map_err(ChangeError::Stream)?;
         Ok(Definition { partitions, retention, configs })
     }
 

@@ -71,7 +71,7 @@ fn failed(error: impl std::fmt::Display) -> NodeError {
 pub struct RestoreReport {
     /// What was restored and changed.
     pub notes: Vec<String>,
-    /// The warning for a requested time that the backups don't reach.
+    /// The warning about data that doesn't reach the requested time.
     pub unreached_time: Option<String>,
 }
 
@@ -105,6 +105,7 @@ pub async fn restore(
     let catalog = Catalog::read(store).await?;
     let source =
         RestoreSource::choose(store, &catalog, hub, options, config.data.join(PIECES), FEATURE_LEVEL)?;
+    source.refuse_unreached_time()?;
     if !request.allows_empty_partitions {
         source.refuse_missing_partitions()?;
     }

@@ -1,65 +1,76 @@
 //! What a partition's leader does for cloud-to-device messages, apart from storing them: it sets their lifetimes, and reports
 //! their outcomes to the operator.
 //!
-//! Replicas learn of a changed setting at different times, so apply can't read it. The leader therefore writes the expiry time
-//! into each message before it proposes the message, whoever has sent it.
+//! Replicas learn of a changed setting at different times, so apply can't read it. The leader therefore writes the default
+//! expiry time into a message before it proposes the message, and refuses a time beyond the limit. The outputs of functions and
+//! workflows are checked earlier (`broker/bindings`), because one message must not fail a commit.
 
 use std::borrow::Cow;
 
 use fleetline_batch::BatchHeader;
-use fleetline_devices::{BulkItem, DeviceCommand, EventRow, Op, Outcome, Request, SendCommand, endpoints};
+use fleetline_devices::{
+    BulkItem, DeviceCommand, ErrorReply, EventRow, Op, Outcome, Request, SendCommand, endpoints,
+};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
+use fleetline_iothub::errors::ErrorCode;
 use fleetline_runs::RunCommit;
 use fleetline_settings::definitions::cloud_to_device::{CLOUD_TO_DEVICE, CloudToDevice};
 
-/// Sets the expiry times of the messages that a request sends.
-pub(super) fn limit_lifetimes(hub: &dyn DeviceHub, request: &mut Request) {
-    let mut limit = |send: &mut SendCommand| limit_lifetime(hub, send);
+/// How far a sender's clock may be ahead when it asks for the longest lifetime.
+const CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
+
+/// Refuses a request that sends a message with a lifetime above the limit.
+pub(super) fn check_lifetime(hub: &dyn DeviceHub, request: &Request) -> Result<(), ErrorReply> {
+    let Request::Change(DeviceCommand { op: Some(Op::SendCommand(send)), .. }) = request else {
+        return Ok(());
+    };
+    check_expiry(send.command.expires_ms, hub.now_ms(), hub.settings().get(&CLOUD_TO_DEVICE))
+}
+
+fn check_expiry(expires_ms: u64, now_ms: u64, setting: &CloudToDevice) -> Result<(), ErrorReply> {
+    let max = setting.max_ttl_seconds;
+    if expires_ms.saturating_sub(now_ms) <= max.saturating_mul(1000).saturating_add(CLOCK_SKEW_MS) {
+        return Ok(());
+    }
+    let text = format!(
+        "a message can wait for at most {max} seconds: give an earlier expiry time, or raise maxTtlSeconds in the hub setting \
+         cloud-to-device"
+    );
+    Err(ErrorReply { code: ErrorCode::InvalidMessageExpiryTime.number(), text })
+}
+
+/// Sets the expiry times of those messages of a request that have none.
+pub(super) fn set_lifetimes(hub: &dyn DeviceHub, request: &mut Request) {
+    let mut set = |send: &mut SendCommand| set_lifetime(hub, send);
     match request {
-        Request::Change(DeviceCommand { op: Some(op), .. }) => visit_sends(op, &mut limit),
-        Request::Commit(commit) => visit_items(&mut commit.changes.ops, &mut limit),
+        Request::Change(DeviceCommand { op: Some(op), .. }) => visit_sends(op, &mut set),
+        Request::Commit(commit) => visit_items(&mut commit.changes.ops, &mut set),
         _ => {}
     }
 }
 
 /// The same for a commit of workflow runs. It is copied only if it sends a message.
-pub(super) fn with_limited_lifetimes<'a>(hub: &dyn DeviceHub, commit: &'a RunCommit) -> Cow<'a, RunCommit> {
+pub(super) fn with_lifetimes<'a>(hub: &dyn DeviceHub, commit: &'a RunCommit) -> Cow<'a, RunCommit> {
     let mut changes = commit.turns.iter().flat_map(|turn| &turn.changes);
     if !changes.any(|item| matches!(item.op, Some(Op::SendCommand(_)))) {
         return Cow::Borrowed(commit);
     }
     let mut commit = commit.clone();
     for turn in &mut commit.turns {
-        visit_items(&mut turn.changes, &mut |send| limit_lifetime(hub, send));
+        visit_items(&mut turn.changes, &mut |send| set_lifetime(hub, send));
     }
     Cow::Owned(commit)
 }
 
-fn limit_lifetime(hub: &dyn DeviceHub, send: &mut SendCommand) {
-    static LOG: LogLimit = LogLimit::new();
-    let asked_ms = send.command.expires_ms;
-    let settings = hub.settings();
-    let expires_ms = expiry_ms(asked_ms, hub.now_ms(), settings.get(&CLOUD_TO_DEVICE));
-    send.command.expires_ms = expires_ms;
-    if expires_ms < asked_ms {
-        metrics::counter!("fleetline_commands_shortened_total").increment(1);
-        if let Some(suppressed) = LOG.allow(()) {
-            tracing::warn!(
-                device = ?send.key.text(),
-                message_id = ?send.command.message_id,
-                suppressed,
-                "shortened the lifetime of a cloud-to-device message to maxTtlSeconds of the setting cloud-to-device"
-            );
-        }
+fn set_lifetime(hub: &dyn DeviceHub, send: &mut SendCommand) {
+    if send.command.expires_ms == 0 {
+        send.command.expires_ms = default_expiry_ms(hub.now_ms(), hub.settings().get(&CLOUD_TO_DEVICE));
     }
 }
 
-/// When a message expires whose sender has asked for `asked_ms`, where 0 asks for the default.
-fn expiry_ms(asked_ms: u64, now_ms: u64, setting: &CloudToDevice) -> u64 {
-    let after = |secs: u64| now_ms.saturating_add(secs.saturating_mul(1000));
-    let wanted_ms = if asked_ms == 0 { after(setting.default_ttl_seconds) } else { asked_ms };
-    wanted_ms.min(after(setting.max_ttl_seconds))
+fn default_expiry_ms(now_ms: u64, setting: &CloudToDevice) -> u64 {
+    now_ms.saturating_add(setting.default_ttl_seconds.min(setting.max_ttl_seconds).saturating_mul(1000))
 }
 
 fn visit_sends(op: &mut Op, visit: &mut impl FnMut(&mut SendCommand)) {
@@ -112,20 +123,19 @@ mod tests {
     const DAY: u64 = 24 * HOUR;
 
     #[test]
-    fn the_setting_limits_a_lifetime() {
-        for (setting, asked, lifetime) in [
-            ("{}", None, HOUR),
-            ("{}", Some(7 * DAY), 7 * DAY),
-            ("{}", Some(u64::MAX - NOW), 30 * DAY),
-            (r#"{"defaultTtlSeconds": 172800}"#, None, 2 * DAY),
-            (r#"{"maxTtlSeconds": 600}"#, None, HOUR / 6),
-            (r#"{"maxTtlSeconds": 31536000}"#, Some(400 * DAY), 365 * DAY),
+    fn the_setting_gives_the_default_and_the_limit() {
+        for (setting, default, longest) in [
+            ("{}", HOUR, 30 * DAY),
+            (r#"{"defaultTtlSeconds": 172800}"#, 2 * DAY, 30 * DAY),
+            (r#"{"maxTtlSeconds": 600}"#, HOUR / 6, HOUR / 6),
+            (r#"{"maxTtlSeconds": 31536000}"#, HOUR, 365 * DAY),
         ] {
             let parsed = serde_json::from_str(setting).unwrap();
-            let asked_ms = asked.map_or(0, |asked| NOW + asked);
-            assert_eq!(expiry_ms(asked_ms, NOW, &parsed), NOW + lifetime, "{setting} {asked:?}");
+            assert_eq!(default_expiry_ms(NOW, &parsed), NOW + default, "{setting}");
+            let latest = NOW + longest + CLOCK_SKEW_MS;
+            let is_accepted =
+                [0, latest, latest + 1, u64::MAX].map(|at| check_expiry(at, NOW, &parsed).is_ok());
+            assert_eq!(is_accepted, [true, true, false, false], "{setting}");
         }
-        // Apply refuses a time that has passed.
-        assert_eq!(expiry_ms(1, NOW, &CloudToDevice::default()), 1);
     }
 }

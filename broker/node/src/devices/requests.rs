@@ -37,7 +37,10 @@ impl NodeDevices {
         mut request: Request,
     ) -> Result<DeviceAnswer, HubError> {
         let hosted = self.hosted(partition)?;
-        super::cloud_to_device::limit_lifetimes(self, &mut request);
+        if let Err(refusal) = super::cloud_to_device::check_lifetime(self, &request) {
+            return Ok(DeviceAnswer::refused(refusal));
+        }
+        super::cloud_to_device::set_lifetimes(self, &mut request);
         match request {
             Request::Change(command) => self.change_and_revoke(&hosted, command).await,
             Request::Connect(connect) => self.connect(&hosted, connect).await,

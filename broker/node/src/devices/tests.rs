@@ -79,30 +79,37 @@ async fn a_leader_without_a_majority_tells_a_login_to_try_again() {
     assert_eq!(log_in(&leader, &key).await, Err(OpenError::Unavailable));
 }
 
-/// Apply alone would let these messages live for a year.
 #[tokio::test(start_paused = true)]
-async fn the_leader_shortens_the_messages_of_all_senders() {
+async fn the_leader_refuses_a_long_lifetime_and_sets_the_default_for_all_senders() {
     let network = MemNetwork::new(MemOptions::default());
     let (nodes, _groups) = three_voters(&network).await;
     let (leader, key) = start_leader(&nodes[0]).await;
-    let command = CommandRow { expires_ms: u64::MAX, ..CommandRow::default() };
-    let send = Op::SendCommand(SendCommand { key, command });
-    let days_of = |row: &CommandRow| (row.expires_ms - leader.now_ms()).div_ceil(86_400_000);
-    assert_eq!(days_of(&leader.change(PARTITION, send.clone()).await.unwrap().command.unwrap()), 30);
+    let expiring = |expires_ms| {
+        Op::SendCommand(SendCommand {
+            key: key.clone(),
+            command: CommandRow { expires_ms, ..CommandRow::default() },
+        })
+    };
+    let in_days = |days: u64| leader.now_ms() + days * 86_400_000;
+    let refusal = leader.change(PARTITION, expiring(in_days(31))).await.unwrap_err();
+    assert!(format!("{refusal:?}").contains("at most 2592000 seconds"), "{refusal:?}");
+    let hours_of = |row: &CommandRow| (row.expires_ms - leader.now_ms()).div_ceil(3_600_000);
+    let stored = leader.change(PARTITION, expiring(in_days(30))).await.unwrap().command.unwrap();
+    assert_eq!(hours_of(&stored), 720);
+    let send = expiring(0);
 
     let items = vec![BulkItem { op: Some(send) }];
     let mut of_function =
         Request::Commit(Commit { changes: Bulk { ops: items.clone() }, ..Commit::default() });
-    cloud_to_device::limit_lifetimes(&*leader, &mut of_function);
+    cloud_to_device::set_lifetimes(&*leader, &mut of_function);
     let Request::Commit(of_function) = of_function else { panic!() };
     let of_run =
         RunCommit { turns: vec![Turn { changes: items, ..Turn::default() }], ..RunCommit::default() };
-    for items in [
-        &of_function.changes.ops,
-        &cloud_to_device::with_limited_lifetimes(&*leader, &of_run).turns[0].changes,
-    ] {
+    for items in
+        [&of_function.changes.ops, &cloud_to_device::with_lifetimes(&*leader, &of_run).turns[0].changes]
+    {
         let Some(Op::SendCommand(send)) = &items[0].op else { panic!() };
-        assert_eq!(days_of(&send.command), 30);
+        assert_eq!(hours_of(&send.command), 1);
     }
 }
 

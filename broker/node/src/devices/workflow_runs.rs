@@ -17,7 +17,7 @@ impl NodeDevices {
         commit: &RunCommit,
     ) -> Result<Committed, HubError> {
         let hosted = self.hosted(partition)?;
-        hosted.commit_runs(&super::cloud_to_device::with_limited_lifetimes(self, commit)).await
+        hosted.commit_runs(&super::cloud_to_device::with_lifetimes(self, commit)).await
     }
 
     pub(super) async fn route_run_request(

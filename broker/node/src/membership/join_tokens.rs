@@ -135,12 +135,15 @@ impl JoinTokens {
         if uses > USES_MAX {
             return Err(HubError::Invalid(format!("a join token can admit at most {USES_MAX} nodes")));
         }
+        if valid_for > TOKEN_LIFETIME_MAX {
+            return Err(HubError::Invalid("a join token can be valid for at most one day".to_owned()));
+        }
         let signing = own.as_ref().unwrap_or(&authorities.signing.certificate);
         let fingerprint = fingerprint_of(signing).map_err(internal)?;
         let addresses = state.nodes.values().map(|member| member.client_address.clone()).take(16).collect();
         let token = JoinToken::generate(addresses, fingerprint).map_err(internal)?;
         let now = settled(self.clock.as_ref()).await;
-        let expires = now.plus_ms(valid_for.min(TOKEN_LIFETIME_MAX).as_millis() as u64);
+        let expires = now.plus_ms(valid_for.as_millis() as u64);
         let id = id_of(&token);
         // The use limit is stored first, because a token without an entry counts as an unlimited token from release 0.1.0.
         self.control

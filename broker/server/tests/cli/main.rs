@@ -201,8 +201,7 @@ fn systemd_is_notified() {
     for front in ["--mqtt-listen", "--https-listen", "--amqp-listen", "--kafka-listen"] {
         serve.args([front, "off"]);
     }
-    // An empty token in the environment counts as unset.
-    serve.env("NOTIFY_SOCKET", &place).env("FLEETLINE_JOIN", " ");
+    serve.env("NOTIFY_SOCKET", &place);
     let mut node = serve.stderr(Stdio::null()).spawn().unwrap();
     assert!(heard(&socket, &mut node).starts_with("READY=1\n"));
     assert!(data.join("client/hub.json").is_file(), "what commands need is there");

@@ -22,10 +22,15 @@ fn now() -> String {
 }
 
 #[test]
-fn a_restore_says_which_time_it_reaches_and_names_a_deleted_stream() {
+fn times_beyond_a_limit_are_refused_and_a_restore_names_a_deleted_stream() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&mut command(directory.path(), "serve"));
     let run = |line: &str| outputs(directory.path(), line);
+    let refusal = |line: &str| {
+        let output = command(directory.path(), line).output().unwrap();
+        assert!(!output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
     let https = |line: &str| format!("{line} --https {}", node.address("https"));
     run(&https("stream create orders --partitions 2"));
     assert_has(&run("backup create backups").1, &["partition 1 of the stream orders"]);
@@ -33,9 +38,12 @@ fn a_restore_says_which_time_it_reaches_and_names_a_deleted_stream() {
     let at = now();
     run(&https("stream delete orders --yes"));
 
-    let (notes, warning) = run(&format!("restore backups --data first --at {at}"));
-    assert_has(&warning, &[&format!("no backup reaches {at}"), "fleetline backup create", "restore again"]);
-    assert!(!notes.contains("no backup reaches"), "{notes}");
+    assert_has(
+        &refusal(&format!("restore backups --data first --at {at}")),
+        &[&format!("no backup reaches {at}"), "fleetline backup create"],
+    );
+    assert!(!directory.path().join("first").exists());
+    assert_has(&refusal("cluster token --valid-for 25h"), &["at most one day"]);
 
     run("backup create backups");
     let (notes, warning) = run(&format!("restore backups --data second --at {at}"));

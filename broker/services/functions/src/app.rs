@@ -44,8 +44,8 @@ use tracing::Instrument;
 pub(crate) use self::crashes::Crashes;
 use self::generations::Slot;
 use self::limits::Limits;
-use crate::config::booleans;
 use crate::config::host_json::{HostJson, LogLevels};
+use crate::config::invalid_values;
 use crate::config::spec::FunctionSpec;
 use crate::context::Core;
 use crate::durable::is_client;
@@ -167,6 +167,8 @@ pub(crate) struct App {
     pub(crate) recent: BTreeMap<String, Arc<RecentResults>>,
     /// The bindings that its owner must edit. They are set before the app is hosted.
     pub(crate) outdated: OnceLock<Vec<Outdated>>,
+    /// The values of its configuration that a new deployment would be refused for.
+    pub(crate) invalid_values: Vec<String>,
     /// The functions that may have dead letters, including [`StoredApp::former_readers`].
     pub(crate) dead_letter_owners: BTreeSet<String>,
     /// See [`Manifest::private_groups`].
@@ -263,13 +265,10 @@ impl App {
         }
         let functions: Vec<_> =
             FunctionSpec::all(stored.functions(), settings, disabled).into_iter().map(Arc::new).collect();
-        for warning in booleans::warnings(&functions, settings, &stored.host) {
-            core.say(name, "", LogLevel::Warning, warning);
-        }
+        let invalid_values = invalid_values::find(&functions, settings, &stored.host, &core.options);
         let readers = functions.iter().filter(|spec| spec.may_have_dead_letters()).map(|spec| &spec.name);
         let dead_letter_owners = readers.chain(stored.former_readers.keys()).cloned().collect();
-        let warn = |text| core.say(name, "", LogLevel::Warning, text);
-        let limits = Limits::new(&functions, &host, settings, core.options.concurrency, warn);
+        let limits = Limits::new(&functions, &host, settings, core.options.concurrency);
         let stopped = CancellationToken::new();
         Arc::new(App {
             limits,
@@ -280,6 +279,7 @@ impl App {
             recent: functions.iter().map(|spec| (spec.name.clone(), Arc::default())).collect(),
             functions,
             outdated: OnceLock::new(),
+            invalid_values,
             dead_letter_owners,
             private_groups: manifest.private_groups.clone(),
             incarnation: manifest.incarnation,

@@ -3,11 +3,11 @@
 //! Not here: I/O.
 
 pub(crate) mod blob_pattern;
-pub(crate) mod booleans;
 pub(crate) mod expression;
 pub(crate) mod external_binding;
 pub(crate) mod host_json;
 pub(crate) mod host_overrides;
+pub(crate) mod invalid_values;
 pub(crate) mod ncrontab;
 pub(crate) mod retry;
 pub(crate) mod route;

@@ -21,8 +21,8 @@ pub struct FunctionsOptions {
     pub apps_max: usize,
     /// The timeout of an invocation if `host.json` sets none. Default 5 minutes.
     pub function_timeout: Duration,
-    /// The longest timeout that `host.json` may set, which also replaces "unlimited". Default 30 minutes, because a
-    /// partition waits for its invocation.
+    /// The longest timeout that `host.json` may set. Default 30 minutes, because a partition
+    /// waits for its invocation.
     pub function_timeout_max: Duration,
     /// Records of one invocation when `host.json` doesn't say. Default 100.
     pub event_batch: usize,
@@ -147,7 +147,7 @@ pub(crate) const CONCURRENCY: &str = "FLEETLINE_MAX_CONCURRENCY";
 pub(crate) const WORKER_PLACES: usize = 256;
 /// The replaced revisions of an app that may drain on a node. Each has its own workers. A further revision waits.
 pub(crate) const DRAINING_MAX: usize = 8;
-/// Records of one invocation at the most, whatever `host.json` says: a batch is held in memory, and its
+/// The most records of one invocation that `host.json` may ask for: a batch is held in memory, and its
 /// metadata is an object per record.
 pub(crate) const EVENT_BATCH_MAX: usize = 5_000;
 /// How often an idempotent request is repeated, which lasts through a leader election.

@@ -31,6 +31,7 @@ use fleetline_workers::WorkerKind;
 use http::{Request, Response};
 use serde_json::Value as Json;
 
+use crate::config::invalid_values;
 use crate::context::{Core, Printer};
 use crate::deploy::deployer::Deployer;
 use crate::deploy::removal::Remover;
@@ -92,6 +93,7 @@ impl Service for Functions {
         let mut issues = self.core.outages.issues();
         for app in self.apps.all() {
             issues.extend(app.outdated_bindings().iter().map(|binding| binding.issue(&app.name)));
+            issues.extend(invalid_values::issue(&app.name, &app.invalid_values));
         }
         issues
     }

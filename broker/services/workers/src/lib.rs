@@ -60,7 +60,7 @@ pub const APP: &str = "FLEETLINE_APP";
 pub use host::Workers;
 pub use language::{Language, UnsupportedApp};
 pub use launchers::write_java_sources;
-pub use options::{Limits, Options, Restarts, RunAs};
+pub use options::{Limits, MOST_PROCESSES, Options, Restarts, RunAs};
 pub use shared_temp::shared_temp_directory_of;
 pub use worker::{
     AppFolder, HttpStream, LoadedFunction, LocalRun, LogSink, RuntimeVersion, StreamBody, Worker,

@@ -144,7 +144,7 @@ impl Default for Restarts {
 }
 
 /// The maximum number of processes per app, regardless of `FUNCTIONS_WORKER_PROCESS_COUNT`.
-pub(crate) const MOST_PROCESSES: usize = 10;
+pub const MOST_PROCESSES: usize = 10;
 /// The maximum number of functions per app. Azure has no limit, but a larger app is a mistake.
 pub(crate) const MOST_FUNCTIONS: usize = 1000;
 /// Bytes of one `function.json`.

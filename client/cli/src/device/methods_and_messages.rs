@@ -8,7 +8,6 @@ use bytes::Bytes;
 use fleetline_client::TimestampMs;
 use fleetline_client::rest::{Feedback, Message, MethodCall, Target};
 use fleetline_iothub::limits::C2D_MESSAGE_BYTES_MAX;
-use fleetline_iothub::time::format_time;
 use serde_json::Value;
 
 use super::{Ack, InvokeArgs, SendArgs, json_argument};
@@ -32,13 +31,6 @@ pub(super) async fn send(rest: &mut Rest, args: &SendArgs, format: Format) -> Re
     let target = Target::new(&args.id, args.module.as_deref());
     let message = message(args, now.as_millis() as u64)?;
     let queued = rest.client().queue_message(target, &message).await?;
-    if let Some(expiry) = queued.expiry.filter(|expiry| Some(*expiry) < message.expiry) {
-        progress!(
-            "warning: the hub has shortened the message's lifetime, so it expires at {}\n\
-             hint: the limit is maxTtlSeconds in the hub setting cloud-to-device",
-            format_time(expiry.0)
-        );
-    }
     let id = queued.message_id;
     let text = format!("message {} waits for {}", if id.is_empty() { "-" } else { &id }, args.id);
     Ok(format.text_or_json(&text, &serde_json::json!({ "deviceId": args.id, "messageId": id })))

@@ -56,7 +56,7 @@ pub struct Message {
 pub struct QueuedMessage {
     /// The message ID.
     pub message_id: String,
-    /// When it expires. That is earlier than requested if the hub has shortened its lifetime.
+    /// When it expires.
     pub expiry: Option<TimestampMs>,
 }
 

@@ -1,7 +1,7 @@
 //! Finds the fields of a step that nothing reads.
 //!
 //! A misspelled or misplaced field is a problem, because the step would run without its order, condition or limit. Any
-//! other unknown field gives a warning, because Azure's designers add fields over time.
+//! other unknown field is noted as ignored, because stored apps may have it.
 
 use fleetline_expression::{Object, Value, closest};
 
@@ -96,7 +96,9 @@ fn check_parts(parts: &[Part], source: &Value, place: &Place, notes: &mut Notes)
                     notes
                         .problem(&place, format!("unknown field {prefix}{key}; did you mean {part}{field}?"));
                 }
-                None => notes.warning(&place, format!("the unknown field {prefix}{key} is ignored")),
+                None => {
+                    notes.ignore(&place, format!("the unknown field {prefix}{key} has no effect; remove it"))
+                }
             }
         }
     }

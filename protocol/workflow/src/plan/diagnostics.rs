@@ -39,6 +39,7 @@ pub(crate) struct Note {
 pub(crate) struct Notes {
     pub problems: Vec<Note>,
     pub warnings: Vec<Note>,
+    pub ignored: Vec<Note>,
 }
 
 impl Notes {
@@ -55,6 +56,13 @@ impl Notes {
     pub fn warning(&mut self, place: &Place, message: impl Into<String>) {
         if self.warnings.len() < NOTES_MAX {
             self.warnings.push(Note { place: place.clone(), message: message.into() });
+        }
+    }
+
+    /// Notes a part of the definition that can't have an effect.
+    pub fn ignore(&mut self, place: &Place, message: String) {
+        if self.ignored.len() < NOTES_MAX {
+            self.ignored.push(Note { place: place.clone(), message });
         }
     }
 

@@ -131,7 +131,6 @@ fn likely_mistakes_give_warnings() {
     for (trigger, action, expected) in [
         (request(), with(http(), "inputs.method", "MERGE"), "not a standard HTTP method"),
         (request(), with(http(), "inputs.uri", ""), "the URL is empty"),
-        (request(), with(ok(), "color", "red"), "the unknown field color is ignored"),
         (
             request(),
             compose("@{outputs('Check')}@{outputs('Other')}"),
@@ -154,6 +153,13 @@ fn likely_mistakes_give_warnings() {
         assert_eq!(checked.problems, []);
         assert_only(&checked.warnings, expected);
     }
+}
+
+#[test]
+fn an_unknown_field_does_not_stop_a_stored_app() {
+    let checked = deploy(request(), with(ok(), "color", "red"));
+    assert_eq!((checked.problems.len(), checked.workflows.len()), (0, 1));
+    assert_only(&checked.ignored, "the unknown field color has no effect");
 }
 
 #[test]

@@ -9,6 +9,7 @@
 //! | DELETE | deletes the file |
 //!
 //! All but a block honor `If-Match`. A write checks it only before it begins. Errors have the XML form of Blob Storage.
+//! `checksums` protects the transfers, and `unsupported` refuses other features.
 
 use std::ops::Range;
 use std::sync::OnceLock;
@@ -31,6 +32,7 @@ use object_store::path::Path;
 use object_store::{GetOptions, GetRange};
 use tokio::time::Instant;
 
+use super::checksums::{self, Verifier};
 use super::conditions::Conditions;
 use super::directory::{Directory, Located, READ_ATTEMPTS};
 use super::errors::{self, StorageError};
@@ -38,7 +40,7 @@ use super::permit::{DEVICE_REVOKED, Permit, finished, is_device_current};
 use super::properties::Properties;
 use super::quotas::{Part, Writing, device_of};
 use super::write::Writer;
-use super::{Found, ObjectFront, block, block_list, file, joins, signed_url};
+use super::{Found, ObjectFront, block, block_list, file, joins, signed_url, unsupported};
 use crate::call::{Call, Endpoint};
 use crate::reply::{self, Answer, Body};
 use crate::{authentication, refusal_log};
@@ -162,11 +164,15 @@ async fn check_device(call: &Call, blob: &str) -> Result<(), StorageError> {
 async fn perform(call: &mut Call) -> Stored {
     let objects = call.context.objects.clone().ok_or_else(StorageError::missing)?;
     let blob = call.params.get("file").to_owned();
+    unsupported::check(call)?;
     let comp = call.query.get("comp").map(str::to_ascii_lowercase);
     let unknown = || StorageError::bad("InvalidQueryParameterValue", "comp is neither block nor blocklist");
     if call.method != Method::PUT {
         return match (call.method.clone(), comp) {
-            (Method::GET, None) => if_unchanged(call, read(call, &objects, &blob).await?),
+            (Method::GET, None) => {
+                let response = if_unchanged(call, read(call, &objects, &blob).await?)?;
+                checksums::protect(call, response).await
+            }
             (Method::HEAD, None) => if_unchanged(call, head(&objects, &blob).await?),
             (Method::DELETE, None) => delete(&objects, &blob, Conditions::of(call).etag).await,
             _ => Err(unknown()),
@@ -181,12 +187,14 @@ async fn perform(call: &mut Call) -> Stored {
         turn: OnceLock::new(),
     };
     permit.check().await?;
-    match comp.as_deref() {
+    let mut response = match comp.as_deref() {
         None => put_blob(call, &permit).await,
         Some("block") => put_block(call, &permit).await,
         Some("blocklist") => put_block_list(call, permit).await,
         Some(_) => Err(unknown()),
-    }
+    }?;
+    checksums::confirm(call, &mut response);
+    Ok(response)
 }
 
 /// The SDKs download a large file in ranges, and rely on `If-Match` to get all of them from one version.
@@ -373,7 +381,9 @@ fn decode_id(text: &str) -> Option<Vec<u8>> {
 
 async fn put_block_list(call: &mut Call, permit: Permit) -> Stored {
     let properties = Properties::of(call, false)?;
-    let body = call.read_body(LIST_MAX).await.map_err(refused_body)?;
+    let mut verifier = Verifier::of(call, false)?;
+    let body = verifier.push(call.read_body(LIST_MAX).await.map_err(refused_body)?)?.concat();
+    verifier.finish()?;
     let malformed = || StorageError::bad("InvalidXmlDocument", "the body is not a block list");
     let ids = block_list::parse(&body).ok_or_else(malformed)?;
     if ids.len() > permit.objects.limits.blocks_max {
@@ -390,21 +400,23 @@ async fn write_body<'a>(
     location: Path,
     part: Part,
 ) -> Result<Writer<'a>, StorageError> {
+    let verifier = Verifier::of(call, matches!(part, Part::File(_)))?;
     let writing = Writing::begin(&permit.objects, &permit.blob, part).await?;
     let mut writer = Writer::new(permit, location, writing);
     let body: Incoming =
         call.take_body().map_err(|error| StorageError::bad("InvalidHeaderValue", error.text))?;
-    copy_body(body, &permit.objects, &mut writer).await?;
+    copy_body(body, verifier, &permit.objects, &mut writer).await?;
     call.confirm_caller().await.map_err(refused_body)?;
     Ok(writer)
 }
 
 async fn copy_body(
     mut body: Incoming,
+    mut verifier: Verifier,
     objects: &ObjectFront,
     writer: &mut Writer<'_>,
 ) -> Result<(), StorageError> {
-    writer.expect(body.size_hint().lower()).await?;
+    writer.expect(verifier.content_length().unwrap_or(body.size_hint().lower())).await?;
     let limits = &objects.limits;
     // Only the time spent waiting for the client counts, not the time of the store.
     let mut waited = Duration::ZERO;
@@ -414,7 +426,7 @@ async fn copy_body(
         let frame = match tokio::time::timeout(limits.idle.saturating_sub(waited), body.frame()).await {
             Ok(Some(Ok(frame))) => frame,
             Ok(Some(Err(error))) => return Err(StorageError::bad("InvalidInput", error.to_string())),
-            Ok(None) => return Ok(()),
+            Ok(None) => return verifier.finish(),
             Err(_) if sent >= limits.idle_bytes.max(1) => {
                 (waited, sent) = (Duration::ZERO, 0);
                 continue;
@@ -425,7 +437,9 @@ async fn copy_body(
         if let Ok(data) = frame.into_data() {
             let data: Bytes = data;
             sent += data.len() as u64;
-            writer.push(&data).await?;
+            for content in verifier.push(data)? {
+                writer.push(&content).await?;
+            }
         }
     }
 }

@@ -90,7 +90,7 @@ async fn lock_times() {
     for (target, header, ms) in [
         (COMMANDS.to_owned(), "IotHub-MessageLockTimeout: 10", 10_000),
         (format!("{COMMANDS}?iothub-messagelocktimeout=100"), "x: y", 100_000),
-        (COMMANDS.to_owned(), "iothub-messagelocktimeout: 86400", 300_000),
+        (COMMANDS.to_owned(), "iothub-messagelocktimeout: 300", 300_000),
         (COMMANDS.to_owned(), "x: y", 60_000),
     ] {
         assert_eq!(world.owner("POST", COMMANDS, &["iothub-ack: full"], "c").await.status, 201);
@@ -105,8 +105,9 @@ async fn lock_times() {
         let settled = format!("{COMMANDS}/{}", again.header("etag").unwrap().trim_matches('"'));
         assert_eq!(world.device("d", "DELETE", &settled, &[], b"").await.status, 204);
     }
-    let wrong = ["iothub-messagelocktimeout: soon"];
-    assert_eq!(world.device("d", "GET", COMMANDS, &wrong, b"").await.error(), "ArgumentInvalid");
+    for wrong in ["iothub-messagelocktimeout: soon", "iothub-messagelocktimeout: 301"] {
+        assert_eq!(world.device("d", "GET", COMMANDS, &[wrong], b"").await.error(), "ArgumentInvalid");
+    }
     let feedback = async || {
         let headers = ["iothub-messagelocktimeout: 5"];
         world.owner("GET", "/messages/serviceBound/feedback", &headers, "").await.status

@@ -437,3 +437,49 @@ async fn files_keep_their_type_and_metadata() {
         assert_eq!(described("HEAD").await, (kept.to_owned(), false));
     }
 }
+
+#[tokio::test]
+async fn an_upload_with_a_wrong_checksum_or_an_unsupported_feature_changes_nothing() {
+    const MD5: &str = "Content-MD5: JfnnlDI7RTiF9RgfG2JNCw==";
+    const CRC64: &str = "x-ms-content-crc64: iJh5CoYUi64=";
+    let world = World::new();
+    world.add_device("d").await;
+    let target = address(&begin(&world, "f").await, "");
+    let put = storage(&world, "PUT", &target, &[BLOCK_BLOB, MD5, CRC64], b"123456789").await;
+    assert_eq!((put.status, put.header("content-md5")), (201, Some("JfnnlDI7RTiF9RgfG2JNCw==")), "{put:?}");
+    for (method, more, header, code) in [
+        ("PUT", "", MD5, "Md5Mismatch"),
+        ("PUT", "", "x-ms-blob-content-md5: JfnnlDI7RTiF9RgfG2JNCw==", "Md5Mismatch"),
+        ("PUT", "", CRC64, "Crc64Mismatch"),
+        ("PUT", "", "Content-MD5: 25f9e794", "InvalidHeaderValue"),
+        ("PUT", "&comp=block&blockid=YQ%3D%3D", MD5, "Md5Mismatch"),
+        ("PUT", "&comp=blocklist", CRC64, "Crc64Mismatch"),
+        ("PUT", "", "x-ms-structured-body: XSM/2.0", "InvalidHeaderValue"),
+        ("PUT", "", "x-ms-copy-source: https://example.invalid/f", "UnsupportedHeader"),
+        ("PUT", "", "If-None-Match: \"1\"", "UnsupportedHeader"),
+        ("GET", "&snapshot=1", "x: y", "UnsupportedQueryParameter"),
+    ] {
+        let refused = storage(&world, method, &format!("{target}{more}"), &[BLOCK_BLOB, header], b"").await;
+        assert_eq!((refused.status, refused.header("x-ms-error-code")), (400, Some(code)), "{more} {header}");
+    }
+    let asked = ["x-ms-range: bytes=0-99", "x-ms-range-get-content-md5: true"];
+    let got = storage(&world, "GET", &target, &asked, b"").await;
+    assert_eq!((&got.body[..], got.header("content-md5")), (&b"123456789"[..], put.header("content-md5")));
+}
+
+#[tokio::test]
+async fn the_framing_of_a_structured_body_is_not_stored() {
+    const FRAMING: &str = "x-ms-structured-body: XSM/1.0; properties=crc64";
+    let world = World::new();
+    world.add_device("d").await;
+    let target = address(&begin(&world, "f").await, "");
+    let head = [1, 48, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 0, 1, 0, 9, 0, 0, 0, 0, 0, 0, 0];
+    let crc = 0xae8b_1486_0a79_9888_u64.to_le_bytes();
+    let framed = [&head[..], b"123456789", &crc, &crc].concat();
+    let headers = [BLOCK_BLOB, FRAMING, "x-ms-structured-content-length: 9"];
+    let put = storage(&world, "PUT", &target, &headers, &framed).await;
+    assert_eq!((put.status, put.header("x-ms-structured-body")), (201, Some("XSM/1.0; properties=crc64")));
+    assert_eq!(storage(&world, "PUT", &target, &headers, &framed[..30]).await.status, 400);
+    assert_eq!(storage(&world, "GET", &target, &[], b"").await.body, b"123456789");
+    assert_eq!(storage(&world, "GET", &target, &[FRAMING], b"").await.body, framed);
+}

@@ -103,6 +103,29 @@ async fn a_refused_or_validated_topic_is_not_created() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn guarantees_beyond_three_replicas_are_refused() {
+    let world = World::new();
+    let mut client = world.client("iothubowner").await;
+    for (factor, in_sync, code) in [
+        (4, "1", ErrorCode::INVALID_REPLICATION_FACTOR),
+        (0, "1", ErrorCode::INVALID_REPLICATION_FACTOR),
+        (3, "3", ErrorCode::INVALID_CONFIG),
+        (3, "2", ErrorCode::NONE),
+        (5, "5", ErrorCode::TOPIC_ALREADY_EXISTS),
+    ] {
+        let mut request = creation("ledger", 1, &[("min.insync.replicas", in_sync)]);
+        request.topics[0].replication_factor = factor;
+        assert_eq!(create(&mut client, request).await, code, "{factor} {in_sync}");
+    }
+    let configs = entries(&[("min.insync.replicas", "3")]);
+    let resources = vec![AlterConfigsResource { resource_type: 2, resource_name: "ledger".into(), configs }];
+    let response: AlterConfigsResponse =
+        client.call(AlterConfigsRequest { resources, validate_only: false }).await;
+    assert_eq!(response.responses[0].error_code, ErrorCode::INVALID_CONFIG);
+    assert_eq!(config(&mut client, 2, "ledger", "min.insync.replicas").await.0, "2");
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_an_incremental_change_keeps_the_other_configs() {
     let world = World::new();
     let mut client = world.client("iothubowner").await;

@@ -34,21 +34,15 @@ fn semaphore(permits: usize) -> Arc<Semaphore> {
 }
 
 impl Limits {
-    /// `warn` gets the reason why a setting is ignored.
     pub(super) fn new(
         functions: &[Arc<FunctionSpec>],
         host: &HostJson,
         settings: &BTreeMap<String, String>,
         default: usize,
-        warn: impl Fn(String),
     ) -> Limits {
         let setting = |name: &str| {
-            let (name, text) = settings.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
-            let limit = text.trim().parse::<usize>().ok().filter(|limit| *limit > 0);
-            if limit.is_none() {
-                warn(format!("the setting {name} is ignored, because it isn't a positive whole number"));
-            }
-            limit
+            let (_, text) = settings.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+            text.trim().parse::<usize>().ok().filter(|limit| *limit > 0)
         };
         let of_app = setting(CONCURRENCY);
         let (http, activities) = (host.http_concurrency.map(semaphore), host.activities.map(semaphore));

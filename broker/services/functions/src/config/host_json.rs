@@ -1,8 +1,13 @@
 //! The supported options of `host.json` (version 2.0).
+//!
+//! An invalid value is described in [`HostJson::invalid`], and is replaced by the default or the nearest limit. Only versions that
+//! an earlier release has stored run in that way (`invalid_values`).
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use fleetline_values::{LogLevel as LevelName, parse_log_level, parse_time, parse_time_span};
+use fleetline_expression::closest;
+use fleetline_values::{LogLevel as LevelName, parse_bool, parse_log_level, parse_time, parse_time_span};
 use fleetline_worker::LogLevel;
 use http::header::STRICT_TRANSPORT_SECURITY;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -10,6 +15,10 @@ use serde_json::Value as Json;
 
 use crate::external::queues::Encoding;
 use crate::options::{EVENT_BATCH_MAX, FunctionsOptions};
+
+/// A limit that has no maximum.
+const POSITIVE: RangeInclusive<u64> = 1..=u64::MAX;
+const ANY_TIME: RangeInclusive<Duration> = Duration::ZERO..=Duration::MAX;
 
 /// Where a function begins that has no checkpoint yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +53,8 @@ pub(crate) struct HostJson {
     pub(crate) queues: QueueOptions,
     /// The activities of Durable Functions that run at a time on one node.
     pub(crate) activities: Option<usize>,
+    /// Describes each value that doesn't apply as it is written.
+    pub(crate) invalid: Vec<String>,
 }
 
 fleetline_types::debug_without_secrets!(HostJson { function_timeout, route_prefix, event_batch, initial });
@@ -65,21 +76,27 @@ pub(crate) struct QueueOptions {
 }
 
 impl QueueOptions {
-    fn read(json: &Json) -> QueueOptions {
-        let option = |name: &str| at(json, &["extensions", "queues", name]);
-        let number = |name: &str| option(name).and_then(Json::as_u64);
-        let batch_size = number("batchSize").unwrap_or(16).clamp(1, 32);
-        let polling = option("maxPollingInterval").and_then(span);
-        let polling = polling.map(|time| time.clamp(Duration::from_millis(100), Duration::from_secs(60)));
-        let encoding = option("messageEncoding").and_then(Json::as_str).unwrap_or_default();
+    fn read(reader: &mut Reader<'_>) -> QueueOptions {
+        let batch_size = reader.number("extensions.queues.batchSize", 1..=32).unwrap_or(16);
+        let threshold = reader.number("extensions.queues.newBatchThreshold", 0..=1000);
+        let intervals = Duration::from_millis(100)..=Duration::from_secs(60);
+        let polling = reader.span("extensions.queues.maxPollingInterval", intervals);
+        let encoding = reader.read("extensions.queues.messageEncoding", "base64 or none", |text| match text
+            .to_ascii_lowercase()
+            .as_str()
+        {
+            "none" => Some(Encoding::Plain),
+            "base64" => Some(Encoding::Base64),
+            _ => None,
+        });
         QueueOptions {
             batch_size: batch_size as usize,
-            new_batch_threshold: number("newBatchThreshold").unwrap_or(batch_size / 2).min(1000) as usize,
-            dequeue_count_max: number("maxDequeueCount").unwrap_or(5),
-            retry_delay: option("visibilityTimeout").and_then(span).unwrap_or_default(),
+            new_batch_threshold: threshold.unwrap_or(batch_size / 2) as usize,
+            dequeue_count_max: reader.number("extensions.queues.maxDequeueCount", POSITIVE).unwrap_or(5),
+            retry_delay: reader.span("extensions.queues.visibilityTimeout", ANY_TIME).unwrap_or_default(),
             polling_interval_max: polling.unwrap_or(Duration::from_secs(2)),
             scan_interval_max: polling.unwrap_or(Duration::from_secs(60)),
-            encoding: if encoding.eq_ignore_ascii_case("none") { Encoding::Plain } else { Encoding::Base64 },
+            encoding: encoding.unwrap_or(Encoding::Base64),
         }
     }
 }
@@ -96,10 +113,14 @@ pub(crate) struct LogLevels {
 type Least = u8;
 
 impl LogLevels {
-    fn read(json: Option<&Json>) -> LogLevels {
+    fn read(reader: &mut Reader<'_>) -> LogLevels {
         let mut levels = LogLevels::default();
-        for (category, level) in json.and_then(Json::as_object).into_iter().flatten() {
-            let Some(least) = level.as_str().and_then(least) else { continue };
+        for (category, level) in reader.members("logging.logLevel") {
+            let Some(least) = level.as_str().and_then(least) else {
+                let expected = "Trace, Debug, Information, Warning, Error, Critical or None";
+                reader.reject(&format!("logging.logLevel.{category}"), level, expected);
+                continue;
+            };
             match category.to_ascii_lowercase() {
                 category if category == "default" => levels.default = least,
                 category => levels.categories.push((category, least)),
@@ -135,104 +156,204 @@ fn least(name: &str) -> Option<Least> {
 }
 
 impl HostJson {
-    /// Parses `host.json`. A value of the wrong type keeps its default, because the Azure Functions host ignores such
-    /// values and apps written for it should start.
+    /// Parses `host.json`. Unknown keys are ignored, as by the Azure Functions host.
     pub(crate) fn read(json: &Json, options: &FunctionsOptions) -> HostJson {
-        let hubs = at(json, &["extensions", "eventHubs"]);
-        let http = at(json, &["extensions", "http"]);
-        let number = |from: Option<&Json>, path: &[&str]| {
-            from.and_then(|from| at(from, path)).and_then(Json::as_u64).filter(|number| *number > 0)
-        };
+        let reader = &mut Reader { json, invalid: Vec::new() };
         // Older apps nest the batch size one level deeper.
-        let batch = number(hubs, &["maxEventBatchSize"])
-            .or_else(|| number(hubs, &["maxBatchSize"]))
-            .or_else(|| number(hubs, &["eventProcessorOptions", "maxBatchSize"]))
-            .map_or(options.event_batch, |size| usize::try_from(size).unwrap_or(usize::MAX));
-        let event_batch = batch.clamp(1, EVENT_BATCH_MAX);
-        let min = number(hubs, &["minEventBatchSize"]).map_or(1, |size| usize::try_from(size).unwrap_or(1));
-        let wait = hubs.and_then(|hubs| at(hubs, &["maxWaitTime"])).and_then(span);
-        let prefix = http.and_then(|http| at(http, &["routePrefix"])).and_then(Json::as_str).unwrap_or("api");
-        let limit =
-            |name: &str| number(http, &[name]).map(|limit| usize::try_from(limit).unwrap_or(usize::MAX));
-        let activities = number(Some(json), &["extensions", "durableTask", "maxConcurrentActivityFunctions"]);
+        let event_batch = ["maxEventBatchSize", "maxBatchSize", "eventProcessorOptions.maxBatchSize"]
+            .into_iter()
+            .find_map(|name| {
+                reader.number(&format!("extensions.eventHubs.{name}"), 1..=EVENT_BATCH_MAX as u64)
+            })
+            .unwrap_or(options.event_batch.clamp(1, EVENT_BATCH_MAX) as u64);
+        let event_batch_min = reader.number("extensions.eventHubs.minEventBatchSize", 1..=event_batch);
+        let wait = reader.span("extensions.eventHubs.maxWaitTime", Duration::ZERO..=Duration::from_secs(600));
+        let lag_target = reader.number("extensions.eventHubs.targetUnprocessedEventThreshold", POSITIVE);
+        let prefix = at(json, "extensions.http.routePrefix").filter(|prefix| !prefix.is_null());
+        if let Some(prefix) = prefix.filter(|prefix| !prefix.is_string()) {
+            reader.reject("extensions.http.routePrefix", prefix, "a string");
+        }
         HostJson {
-            activities: activities.and_then(|count| usize::try_from(count).ok()),
-            function_timeout: timeout(json, options),
-            route_prefix: prefix.trim_matches('/').to_owned(),
-            event_batch,
-            event_batch_min: min.min(event_batch),
-            event_wait: wait.unwrap_or(Duration::from_secs(60)).min(Duration::from_secs(600)),
-            initial: initial(hubs),
-            lag_target: number(hubs, &["targetUnprocessedEventThreshold"]).unwrap_or(event_batch as u64),
-            http_concurrency: limit("maxConcurrentRequests"),
-            http_outstanding: limit("maxOutstandingRequests"),
-            http_headers: headers(http),
-            queues: QueueOptions::read(json),
-            log_levels: LogLevels::read(at(json, &["logging", "logLevel"])),
+            activities: reader.limit("extensions.durableTask.maxConcurrentActivityFunctions"),
+            function_timeout: timeout(reader, options),
+            route_prefix: prefix.and_then(Json::as_str).unwrap_or("api").trim_matches('/').to_owned(),
+            event_batch: event_batch as usize,
+            event_batch_min: event_batch_min.unwrap_or(1) as usize,
+            event_wait: wait.unwrap_or(Duration::from_secs(60)),
+            initial: initial(reader),
+            lag_target: lag_target.unwrap_or(event_batch),
+            http_concurrency: reader.limit("extensions.http.maxConcurrentRequests"),
+            http_outstanding: reader.limit("extensions.http.maxOutstandingRequests"),
+            http_headers: headers(reader),
+            queues: QueueOptions::read(reader),
+            log_levels: LogLevels::read(reader),
+            invalid: std::mem::take(&mut reader.invalid),
         }
     }
 }
 
-/// The headers from `customHeaders` and `hsts`. Invalid headers are left out.
-fn headers(http: Option<&Json>) -> HeaderMap {
-    let of = |name: &str| http.and_then(|http| at(http, &[name]));
-    let pair = |(name, value): (&String, &Json)| {
-        let value = HeaderValue::from_str(value.as_str()?).ok()?;
-        Some((HeaderName::from_bytes(name.as_bytes()).ok()?, value))
-    };
-    let mut headers: HeaderMap =
-        of("customHeaders").and_then(Json::as_object).into_iter().flatten().filter_map(pair).collect();
-    if let Some(value) = of("hsts").and_then(hsts) {
+/// The headers from `customHeaders` and `hsts`.
+fn headers(reader: &mut Reader<'_>) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for (name, value) in reader.members("extensions.http.customHeaders") {
+        match (HeaderName::from_bytes(name.as_bytes()), HeaderValue::from_str(&text_of(value))) {
+            (Ok(name), Ok(text)) if !value.is_object() && !value.is_array() => {
+                drop(headers.append(name, text))
+            }
+            // The value may be a secret.
+            _ => reader.invalid.push(format!("host.json: {name:?} in customHeaders is not a valid header")),
+        }
+    }
+    if let Some(value) = hsts(reader) {
         headers.entry(STRICT_TRANSPORT_SECURITY).or_insert(value);
     }
     headers
 }
 
 /// The HSTS header. Its `max-age` defaults to 30 days.
-fn hsts(json: &Json) -> Option<HeaderValue> {
-    let is = |name: &str| at(json, &[name]).and_then(Json::as_bool) == Some(true);
-    let age = at(json, &["maxAge"]).and_then(span).unwrap_or(Duration::from_secs(30 * 86_400));
-    let below = if is("includeSubDomains") { "; includeSubDomains" } else { "" };
-    let preload = if is("preload") { "; preload" } else { "" };
+fn hsts(reader: &mut Reader<'_>) -> Option<HeaderValue> {
+    let [is_enabled, below, preload] = ["isEnabled", "includeSubDomains", "preload"].map(|name| {
+        reader.read(&format!("extensions.http.hsts.{name}"), "true or false", |text| parse_bool(text).ok())
+            == Some(true)
+    });
+    let age =
+        reader.span("extensions.http.hsts.maxAge", ANY_TIME).unwrap_or(Duration::from_secs(30 * 86_400));
+    let below = if below { "; includeSubDomains" } else { "" };
+    let preload = if preload { "; preload" } else { "" };
     let text = format!("max-age={}{below}{preload}", age.as_secs());
-    is("isEnabled").then(|| HeaderValue::from_str(&text).ok()).flatten()
+    is_enabled.then(|| HeaderValue::from_str(&text).ok()).flatten()
 }
 
-fn timeout(json: &Json, options: &FunctionsOptions) -> Duration {
-    match at(json, &["functionTimeout"]) {
-        // `-1` means unlimited, which becomes the configured maximum.
-        Some(Json::String(text)) if text.trim().starts_with('-') => options.function_timeout_max,
-        Some(value) => span(value)
-            .filter(|span| !span.is_zero())
-            .unwrap_or(options.function_timeout)
-            .min(options.function_timeout_max),
-        None => options.function_timeout,
+fn timeout(reader: &mut Reader<'_>, options: &FunctionsOptions) -> Duration {
+    const KEY: &str = "functionTimeout";
+    reader.check_spelling(Some(reader.json), KEY);
+    // `-1` asks for no limit.
+    let is_unlimited =
+        reader.value(KEY).and_then(Json::as_str).is_some_and(|text| text.trim().starts_with('-'));
+    let default = if is_unlimited { options.function_timeout_max } else { options.function_timeout };
+    let given = reader.span(KEY, Duration::ZERO..=options.function_timeout_max);
+    if given.is_some_and(|given| given.is_zero()) {
+        reader.invalid.push(format!("host.json: {KEY} must be more than zero"));
+    }
+    given.filter(|given| !given.is_zero()).unwrap_or(default)
+}
+
+fn initial(reader: &mut Reader<'_>) -> Initial {
+    const OPTIONS: &str = "extensions.eventHubs.initialOffsetOptions";
+    const TYPES: &str = "fromStart, fromEnd or fromEnqueuedTime";
+    reader.check_spelling(reader.value("extensions.eventHubs"), "initialOffsetOptions");
+    for (name, _) in reader.members(OPTIONS) {
+        if !["type", "enqueuedTimeUtc"].iter().any(|known| known.eq_ignore_ascii_case(name)) {
+            reader.invalid.push(format!(
+                "host.json: {OPTIONS} has {name:?}, but its keys are type and enqueuedTimeUtc"
+            ));
+        }
+    }
+    let (of_type, of_time) = (format!("{OPTIONS}.type"), format!("{OPTIONS}.enqueuedTimeUtc"));
+    let (kind, has_time) = (reader.value(&of_type), reader.value(&of_time).is_some());
+    match kind.map(|kind| text_of(kind).to_ascii_lowercase()).as_deref() {
+        None if !has_time => {}
+        Some("fromstart") => {}
+        Some("fromend") => return Initial::End,
+        Some("fromenqueuedtime") if has_time => {
+            let time =
+                reader.read(&of_time, "a time such as 2027-03-01T12:00:00Z", |text| parse_time(text).ok());
+            return time.map_or(Initial::Start, Initial::Time);
+        }
+        Some("fromenqueuedtime") => reader.invalid.push(format!("host.json: {of_time} is missing")),
+        _ => reader.reject(&of_type, kind.unwrap_or(&Json::Null), TYPES),
+    }
+    Initial::Start
+}
+
+/// Reads values by their paths, and describes those that are invalid.
+struct Reader<'a> {
+    json: &'a Json,
+    invalid: Vec<String>,
+}
+
+impl<'a> Reader<'a> {
+    /// Null and the empty string count as missing.
+    fn value(&self, path: &str) -> Option<&'a Json> {
+        at(self.json, path).filter(|value| !value.is_null() && value.as_str() != Some(""))
+    }
+
+    fn reject(&mut self, path: &str, value: &Json, expected: &str) {
+        self.invalid.push(format!("host.json: {path} is {value}, but must be {expected}"));
+    }
+
+    /// As in Azure, a number or a boolean may be in quotes.
+    fn read<T>(&mut self, path: &str, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+        let value = self.value(path)?;
+        let parsed = parse(text_of(value).trim());
+        if parsed.is_none() {
+            self.reject(path, value, expected);
+        }
+        parsed
+    }
+
+    /// A number below the range counts as missing, and a number above it as its end.
+    fn number(&mut self, path: &str, range: RangeInclusive<u64>) -> Option<u64> {
+        let expected = match range.clone().into_inner() {
+            (least, u64::MAX) => format!("a whole number of at least {least}"),
+            (least, most) => format!("a whole number from {least} to {most}"),
+        };
+        let number = self.read(path, &expected, |text| text.parse::<u64>().ok())?;
+        if !range.contains(&number) {
+            self.reject(path, &number.into(), &expected);
+        }
+        (number >= *range.start()).then(|| number.min(*range.end()))
+    }
+
+    /// A limit of concurrent work. `-1` sets none.
+    fn limit(&mut self, path: &str) -> Option<usize> {
+        self.value(path).filter(|value| text_of(value) != "-1")?;
+        self.number(path, POSITIVE).map(|limit| usize::try_from(limit).unwrap_or(usize::MAX))
+    }
+
+    /// A time span outside the range counts as its nearest end.
+    fn span(&mut self, path: &str, range: RangeInclusive<Duration>) -> Option<Duration> {
+        let value = self.value(path)?;
+        let span = value.as_str().and_then(|text| parse_time_span(text).ok());
+        let (least, most) = range.clone().into_inner();
+        if !span.is_some_and(|span| range.contains(&span)) {
+            let limits = match (least.is_zero(), most == Duration::MAX) {
+                (_, true) => String::new(),
+                (true, false) => format!(", of at most {} seconds", most.as_secs()),
+                (false, false) => format!(", from {} to {} seconds", least.as_secs_f64(), most.as_secs()),
+            };
+            self.reject(path, value, &format!("a time span such as \"00:00:30\"{limits}"));
+        }
+        span.map(|span| span.clamp(least, most))
+    }
+
+    fn members(&mut self, path: &str) -> Vec<(&'a String, &'a Json)> {
+        let Some(value) = self.value(path) else { return Vec::new() };
+        if !value.is_object() {
+            self.invalid.push(format!("host.json: {path} must be an object"));
+        }
+        value.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()).collect()
+    }
+
+    /// Finds a misspelled key whose default would do harm.
+    fn check_spelling(&mut self, object: Option<&Json>, meant: &str) {
+        for (name, _) in object.and_then(Json::as_object).into_iter().flatten() {
+            if !name.eq_ignore_ascii_case(meant) && closest(name, [meant]).is_some() {
+                self.invalid.push(format!("host.json: the key {name:?} is unknown; did you mean {meant}?"));
+            }
+        }
     }
 }
 
-fn initial(hubs: Option<&Json>) -> Initial {
-    let text = |name: &str| {
-        let found = hubs.and_then(|hubs| at(hubs, &["initialOffsetOptions", name]))?;
-        found.as_str()
-    };
-    match text("type").unwrap_or_default().to_ascii_lowercase().as_str() {
-        "fromend" => Initial::End,
-        "fromenqueuedtime" => text("enqueuedTimeUtc")
-            .and_then(|text| parse_time(text).ok())
-            .map_or(Initial::Start, Initial::Time),
-        _ => Initial::Start,
-    }
+fn text_of(value: &Json) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn span(value: &Json) -> Option<Duration> {
-    parse_time_span(value.as_str()?).ok()
-}
-
-/// The value at a path of case-insensitive names.
-fn at<'a>(json: &'a Json, path: &[&str]) -> Option<&'a Json> {
-    path.iter().try_fold(json, |json, name| {
+/// The value at a path of case-insensitive names, which dots separate.
+fn at<'a>(json: &'a Json, path: &str) -> Option<&'a Json> {
+    path.split('.').try_fold(json, |json, name| {
         let map = json.as_object()?;
-        map.get(*name).or_else(|| map.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, v)| v))
+        map.get(name).or_else(|| map.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, v)| v))
     })
 }
 
@@ -253,7 +374,47 @@ mod tests {
         assert_eq!((host.route_prefix.as_str(), host.initial), ("api", Initial::Start));
         assert_eq!(host.function_timeout, Duration::from_secs(300));
         assert_eq!(read(json!(null)), host);
-        assert_eq!(read(json!({ "extensions": [], "functionTimeout": 5 })), host);
+        assert_eq!(read(json!({ "extensions": [], "unknown": 5 })), host);
+    }
+
+    #[test]
+    fn each_invalid_value_is_named() {
+        let of = |extension: &str, name: &str, value: Json| json!({ "extensions": { extension: { name: value } } });
+        let start = |options: Json| of("eventHubs", "initialOffsetOptions", options);
+        for (json, named) in [
+            (json!({ "functionTimeout": "01:00:00" }), "functionTimeout is \"01:00:00\""),
+            (json!({ "functionTimeout": "-1" }), "at most 1800 seconds"),
+            (json!({ "functionTimeout": "00:00:00" }), "functionTimeout"),
+            (json!({ "functionTimeout": 5 }), "functionTimeout is 5"),
+            (json!({ "functionTimout": "00:10:00" }), "did you mean functionTimeout"),
+            (start(json!({ "type": "fromEnde" })), "type is \"fromEnde\""),
+            (start(json!({ "typ": "fromEnd" })), "has \"typ\""),
+            (start(json!("fromEnd")), "must be an object"),
+            (start(json!({ "enqueuedTimeUtc": "2026-11-24T06:15:38Z" })), "type is null"),
+            (start(json!({ "type": "fromEnqueuedTime" })), "enqueuedTimeUtc is missing"),
+            (start(json!({ "type": "fromEnqueuedTime", "enqueuedTimeUtc": "soon" })), "is \"soon\""),
+            (of("eventHubs", "initialOffsetOption", json!({})), "did you mean initialOffsetOptions"),
+            (of("eventHubs", "maxEventBatchSize", json!(5001)), "from 1 to 5000"),
+            (of("eventHubs", "minEventBatchSize", json!(101)), "from 1 to 100"),
+            (of("eventHubs", "maxWaitTime", json!("00:11:00")), "maxWaitTime"),
+            (of("queues", "batchSize", json!(33)), "batchSize is 33"),
+            (of("queues", "messageEncoding", json!("plain")), "base64 or none"),
+            (of("http", "maxConcurrentRequests", json!("many")), "maxConcurrentRequests"),
+            (of("http", "hsts", json!({ "isEnabled": "ture" })), "true or false"),
+            (of("http", "customHeaders", json!({ "a b": "c" })), "not a valid header"),
+            (json!({ "logging": { "logLevel": { "default": "often" } } }), "logLevel.default"),
+        ] {
+            let invalid = read(json.clone()).invalid;
+            assert!(invalid.len() == 1 && invalid[0].contains(named), "{json}: {invalid:?}");
+        }
+        for valid in [
+            json!({ "functionTimeout": "00:30:00" }),
+            start(json!({ "type": "fromStart", "enqueuedTimeUtc": "" })),
+            of("http", "maxOutstandingRequests", json!(-1)),
+            of("queues", "batchSize", json!("32")),
+        ] {
+            assert_eq!(read(valid).invalid, [""; 0]);
+        }
     }
 
     #[test]
@@ -293,7 +454,7 @@ mod tests {
             "functionTimeout": "00:01:00",
             "extensions": {
                 "http": { "routePrefix": "/v1/x/", "maxConcurrentRequests": 3, "maxOutstandingRequests": 9,
-                    "customHeaders": { "X-Content-Type-Options": "nosniff", "bad name": "x", "x-number": 7 } },
+                    "customHeaders": { "X-Content-Type-Options": "nosniff", "bad name": "x" } },
                 "eventHubs": {
                     "maxEventBatchSize": 7, "minEventBatchSize": 50, "maxWaitTime": "00:00:02",
                     "targetUnprocessedEventThreshold": 1000,

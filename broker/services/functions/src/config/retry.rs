@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use fleetline_worker::{RetryPolicy, RetryStrategy};
 
-/// The longest delay, whatever the policy says. A delay of a week would stop the partition.
-const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
+/// The longest delay that a policy may have. A delay of a week would stop the partition.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The wait before try `count` (1 is the first repetition); `None` when there is none.
 ///

@@ -4,6 +4,7 @@
 //! Invariants:
 //! 1. A version keeps the rules that it was written for when it gets new settings or is activated again (`former_rules`).
 //! 2. Only a forced deployment or a rollback replaces a working app with one whose functions can't run.
+//! 3. No change adds an invalid value, and a deployment outside a hub file keeps none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -17,8 +18,8 @@ use super::validate::{
 use crate::app::{host_json, index, worker_settings};
 use crate::change::Change;
 use crate::config::host_json::HostJson;
-use crate::config::host_overrides;
 use crate::config::spec::FunctionSpec;
+use crate::config::{host_overrides, invalid_values};
 use crate::context::Core;
 use crate::error::FunctionsError;
 use crate::event_hubs::{EventHubs, resolve};
@@ -74,6 +75,14 @@ pub(super) async fn load(
     {
         check_prefix(&options)?;
     }
+    let known = match previous.filter(|_| !matches!(change, Change::Deployment | Change::ForcedDeployment)) {
+        Some((before, settings)) => {
+            let specs = FunctionSpec::all(before.functions(), settings, disabled);
+            invalid_values::find(&specs, settings, &before.host, &core.options)
+        }
+        None => Vec::new(),
+    };
+    refuse_invalid(options.invalid, &known)?;
     let environment = worker_settings(app, settings.clone());
     let (worker, mut stored) =
         index(core, app, AppFolder { root: folder, settings: environment, host_json: host }).await?;
@@ -111,6 +120,7 @@ pub(super) async fn load(
     }
     let is_durable = admit_durable(&mut stored, &worker);
     let specs = FunctionSpec::all(stored.functions(), settings, disabled);
+    refuse_invalid(invalid_values::find(&specs, settings, &stored.host, &core.options), &known)?;
     let enabled = specs.into_iter().filter(|spec| !spec.disabled);
     let broken = enabled.filter_map(|spec| Some((spec.name, spec.trigger.err()?))).collect();
     let loaded = Loaded { worker, stored, is_durable, broken, warnings };
@@ -124,6 +134,12 @@ pub(super) async fn load(
         )?;
     }
     Ok(loaded)
+}
+
+/// Refuses the invalid values that the app doesn't have already.
+fn refuse_invalid(mut found: Vec<String>, known: &[String]) -> Result<(), FunctionsError> {
+    found.retain(|value| !known.contains(value));
+    if found.is_empty() { Ok(()) } else { Err(FunctionsError::Invalid(found.join("; "))) }
 }
 
 /// Refuses a change that would replace working functions (`before`) with functions that can't run.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use fleetline_bindings::outputs::Effect;
 use fleetline_bindings::placement::{Cause, Placed};
+use fleetline_settings::definitions::cloud_to_device::CLOUD_TO_DEVICE;
 use fleetline_settings::definitions::event_hubs::EVENT_HUBS;
 use fleetline_types::PartitionId;
 use fleetline_worker::{Invocation, Outcome};
@@ -74,6 +75,7 @@ pub(super) fn place(
         device,
         hub: &hub,
         now_ms: core.now_ms(),
+        ttl_seconds_max: core.devices.settings().get(&CLOUD_TO_DEVICE).max_ttl_seconds,
     };
     cause.place(effects).map_err(|error| CallError::failed(error.to_string()))
 }

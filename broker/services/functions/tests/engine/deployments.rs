@@ -263,3 +263,28 @@ async fn the_log_has_the_stack_trace() {
     let lines = rig.services[0].logs("app", None, 100).await.unwrap();
     assert!(lines.iter().any(|line| line.message.ends_with("KeyError\ndecoding.py, line 2")), "{lines:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_invalid_value_is_refused_but_does_not_stop_a_stored_app() {
+    let rig = Rig::new(1, 1, handler(|_, _| outputs(&[])));
+    let functions = json!([{ "name": "f", "bindings": [{ "type": "httpTrigger", "name": "request" }] }]);
+    let host = json!({ "functionTimeout": "01:00:00" });
+    let service = &rig.services[0];
+    let issues = || format!("{:?}", fleetline_runtime::Service::health_issues(&**service));
+    let refused =
+        service.deploy("app", rig.archive(&functions, &host), Default::default()).await.unwrap_err();
+    assert!(refused.to_string().contains("functionTimeout"), "{refused}");
+
+    let invalid = ("AzureWebJobs.f.Disabled", "ture");
+    rig.store_old("app", &functions, json!({ "host": host }), &[invalid]).await;
+    assert!(issues().contains("01:00:00") && issues().contains("ture"), "{}", issues());
+    let set = async |pair: (&str, &str)| {
+        let settings = [invalid, pair].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        service.deployer.set_settings("app", settings.into()).await
+    };
+    set(("OTHER", "1")).await.unwrap();
+    assert!(set(("FLEETLINE_MAX_CONCURRENCY", "many")).await.is_err());
+    set(("AzureWebJobs.f.Disabled", "false")).await.unwrap();
+    rig.deploy("app", functions.clone()).await;
+    rig.world.until(|| issues() == "[]").await;
+}

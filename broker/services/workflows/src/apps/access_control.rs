@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 
 use fleetline_access::networks::Networks;
 use fleetline_expression::Value;
+use fleetline_workflow::Checked;
 use fleetline_workflow::project::{ACCESS_CONTROL, ALLOWED_CALLERS, Problem, Project};
 
 use super::signed_urls::Grant;
@@ -18,6 +19,9 @@ pub(crate) struct AccessControl {
     /// Who may read the inputs and outputs of runs.
     pub(crate) contents: Callers,
 }
+
+/// The end of the warning about an empty list, which is valid.
+const EMPTY: &str = "is empty, so these URLs refuse every address";
 
 /// The allowed addresses. `None` allows all addresses.
 pub(crate) struct Callers(Option<Vec<AddressRange>>);
@@ -64,7 +68,7 @@ impl Callers {
             return Callers(None);
         };
         if entries.is_empty() {
-            warn(format!("{ALLOWED_CALLERS} is empty, so these URLs refuse every address"));
+            warn(format!("{ALLOWED_CALLERS} {EMPTY}"));
         }
         let ranges = entries.iter().filter_map(|entry| {
             let text = entry.get("addressRange").unwrap_or(entry);
@@ -110,16 +114,16 @@ impl AddressRange {
     }
 }
 
-/// The warnings of a deployment about its address lists.
-pub(super) fn warnings(project: &Project) -> Vec<Problem> {
-    let mut all = Vec::new();
+/// Notes the address lists that are empty, and the parts that can't be read.
+pub(super) fn check(project: &Project, checked: &mut Checked) {
     for file in project.workflows.iter().filter(|file| !file.definition[ACCESS_CONTROL].is_null()) {
         let mut messages = Vec::new();
         AccessControl::read(&file.definition, &mut messages);
-        let warning = |message| Problem { file: file.file.clone(), line: 1, step: None, message };
-        all.extend(messages.into_iter().map(warning));
+        for message in messages {
+            let list = if message.ends_with(EMPTY) { &mut checked.warnings } else { &mut checked.ignored };
+            list.push(Problem { file: file.file.clone(), line: 1, step: None, message });
+        }
     }
-    all
 }
 
 #[cfg(test)]

@@ -266,6 +266,8 @@ impl<'a> Edit<'a> {
         let (app, connections) = (self.name.clone(), self.manifest.connection_kinds());
         let (rule, catalog) = (self.apps.cluster.address_rule(), self.apps.catalog());
         let shows_responses = self.shows_responses();
+        let is_deployment = self.draft.is_some() && !is_trial;
+        let stored = if is_deployment { self.stored_project().await } else { None };
         let devices = self.apps.cluster.devices();
         let work = move || {
             let check_url = |url: &str| if is_trial { Ok(()) } else { connections::check_url(url, &rule) };
@@ -279,7 +281,20 @@ impl<'a> Edit<'a> {
             };
             let mut checked = check(&project, &bindings);
             alarms::check(&project, &*devices, &mut checked);
-            checked.warnings.extend(access_control::warnings(&project));
+            access_control::check(&project, &mut checked);
+            let mut known = Checked::default();
+            if let Some(stored) = stored.filter(|_| !checked.ignored.is_empty()) {
+                known = check(&stored, &bindings);
+                access_control::check(&stored, &mut known);
+            }
+            // An app that already has a part without effect can still be changed.
+            for part in std::mem::take(&mut checked.ignored) {
+                let is_known =
+                    known.ignored.iter().any(|old| old.step == part.step && old.message == part.message);
+                let list =
+                    if is_deployment && !is_known { &mut checked.problems } else { &mut checked.warnings };
+                list.push(part);
+            }
             if let Err(message) = shown_responses::choice(&project.settings) {
                 checked.problems.push(Problem { file: app.clone(), line: 1, step: None, message });
             }
@@ -297,17 +312,12 @@ impl<'a> Edit<'a> {
     }
 
     /// Stores the change, and returns the app once this node has loaded it. Empty keys are generated.
-    pub(crate) async fn save(self) -> Result<Arc<App>, RestError> {
-        Ok(self.save_with_warnings().await?.0)
-    }
-
-    /// Like [`Edit::save`]. The warnings name the workflows in which a new trigger doesn't begin at the requested time.
-    pub(crate) async fn save_with_warnings(mut self) -> Result<(Arc<App>, Vec<Problem>), RestError> {
+    pub(crate) async fn save(mut self) -> Result<Arc<App>, RestError> {
         if self.is_new() && self.apps.stored().len() >= APPS_MAX {
             return Err(RestError::invalid(format!("a hub can have at most {APPS_MAX} workflow apps")));
         }
         self.keep_positions()?;
-        let warnings = self.follow_sources().await?;
+        self.follow_sources().await?;
         let devices = self.apps.cluster.devices();
         for key in [&mut self.manifest.keys.primary, &mut self.manifest.keys.secondary] {
             if key.is_empty() {
@@ -346,8 +356,7 @@ impl<'a> Edit<'a> {
         }
         written?;
         let loaded = self.apps.current(&self.name).await;
-        let app = loaded.map_err(|error| internal(format!("the change is stored, but {}", error.text)))?;
-        Ok((app, warnings))
+        loaded.map_err(|error| internal(format!("the change is stored, but {}", error.text)))
     }
 
     /// Lets the disabled workflows keep the positions that they have. A node of the previous release would delete their checkpoints.
@@ -362,7 +371,7 @@ impl<'a> Edit<'a> {
     }
 
     /// Gives a start to each source that a workflow gains, whether through its triggers or through their connections.
-    async fn follow_sources(&mut self) -> Result<Vec<Problem>, RestError> {
+    async fn follow_sources(&mut self) -> Result<(), RestError> {
         let before = match self.apps.app(&self.name).filter(|app| app.revision == self.stored.version) {
             Some(app) => Some(app),
             None => self.compile(Manifest::read(&self.stored)?, None).await,
@@ -373,10 +382,9 @@ impl<'a> Edit<'a> {
             for state in self.manifest.workflows.values_mut() {
                 state.begin_no_later_than(self.from_ms);
             }
-            return Ok(Vec::new());
+            return Ok(());
         };
         let wanted = SourceStart { since_ms: self.apps.cluster.devices().now_ms(), from_ms: self.from_ms };
-        let mut warnings = Vec::new();
         for (name, state) in &mut self.manifest.workflows {
             let Some((old, new)) = before.workflows.get(name).zip(after.workflows.get(name)) else {
                 continue;
@@ -388,14 +396,14 @@ impl<'a> Edit<'a> {
             let (had, has) = (before.readings(old), after.readings(new));
             if state.follow_sources(&had, &has, wanted) {
                 let message = format!(
-                    "--from doesn't apply to the new trigger, which continues at the position of the workflow's other \
-                     triggers: `fleetline workflows enable {} --from TIME` makes all of them read from that time",
+                    "--from can't apply to the new trigger, which continues at the position of the workflow's other triggers: \
+                     deploy without it, and then run `fleetline workflows enable {} --from TIME` for all of them",
                     old.id
                 );
-                warnings.push(Problem { file: name.clone(), line: 1, step: None, message });
+                return Err(RestError::invalid(message));
             }
         }
-        Ok(warnings)
+        Ok(())
     }
 
     /// The app with this manifest, and with `draft` in place of the active version. `None` if it can't be loaded.

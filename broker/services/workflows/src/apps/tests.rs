@@ -181,20 +181,21 @@ async fn access_control_is_kept_until_it_is_replaced() {
         let mut edit = Edit::begin(&apps, "plant").await.unwrap();
         edit.put_workflow("order", change).await.unwrap();
         let checked = edit.check(None, false).await.unwrap();
-        assert_eq!(checked.problems, []);
+        // A refused change is saved too, as an earlier release has done.
         let app = edit.save().await.unwrap();
         let is_open =
             app.workflows["order"].access.callers_of(Grant::Trigger("manual")).allows([10, 0, 0, 1].into());
         let warnings = checked.warnings.iter().filter(|warning| warning.is_about_access_control()).count();
-        (is_open, warnings, access_issues(&apps.catalog()).len())
+        (is_open, checked.problems.len(), warnings, access_issues(&apps.catalog()).len())
     };
-    // The warnings are about the empty list and the policy.
+    // The empty list gives a warning. The policy is a problem, unless the app has it already.
     let rules = "{triggers: {allowedCallerIpAddresses: [], sasAuthenticationPolicy: {state: 'Disabled'}}}";
-    assert_eq!(put(rules).await, (false, 2, 1));
-    assert_eq!(put("null").await, (false, 2, 1));
+    assert_eq!(put(rules).await, (false, 1, 1, 1));
+    assert_eq!(put("null").await, (false, 0, 2, 1));
     let copy = copy_by_export(&apps, "plant").await;
     assert_eq!(copy.package.workflows["order"].definition["accessControl"], parse_json(rules).unwrap());
-    assert_eq!(put("{}").await, (true, 0, 0));
+    assert_eq!(put("{}").await, (true, 0, 0, 0));
+    assert_eq!(put("{triggers: {allowedCallerIpAddresses: ['office']}}").await, (false, 1, 0, 0));
 }
 
 /// Stores the app `plant` in the form of release 0.3.0.

@@ -208,9 +208,8 @@ async fn save(
     if !checked.problems.is_empty() {
         return refuse(&checked.problems);
     }
-    let (app, mut warnings) = edit.save_with_warnings().await?;
-    warnings.extend(checked.warnings);
-    describe(&app, &warnings)
+    let app = edit.save().await?;
+    describe(&app, &checked.warnings)
 }
 
 fn no_content(_: &App, _: &[Problem]) -> RestResult {

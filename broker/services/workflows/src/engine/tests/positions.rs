@@ -6,7 +6,7 @@ use fleetline_hub::http::rest::RestError;
 use fleetline_hub::named_streams::{self, StreamRetention};
 use fleetline_hub::outbound::PAUSED_SETTING;
 use fleetline_types::PartitionId;
-use fleetline_workflow::project::{File, Problem};
+use fleetline_workflow::project::File;
 use serde_json::{Value as Json, json};
 
 use self::Expected::{Continues, ReadsAgain, StartsOver};
@@ -139,23 +139,23 @@ impl Case {
         }
     }
 
-    async fn deploy(&self, names: &[&str], from_ms: Option<u64>) -> Result<Vec<Problem>, RestError> {
+    async fn deploy(&self, names: &[&str], from_ms: Option<u64>) -> Result<(), RestError> {
         let mut definition = chain(Json::Null, [emit("@triggerBody()[0]['contentData']"), wait(10)]);
         definition["triggers"] = names.iter().map(|name| (*name, self.trigger(name))).collect();
         let file =
             File { path: "w/workflow.json".to_owned(), text: json!({"definition": definition}).to_string() };
         let mut edit = Edit::begin(&self.world.apps, APP).await?;
         edit.replace(vec![file], Object::new(), Object::new(), from_ms).await?;
-        Ok(edit.save_with_warnings().await?.1)
+        edit.save().await.map(drop)
     }
 
     async fn take(&self, step: Step) {
         let world = &self.world;
         match step {
-            Deploy(names) => drop(self.deploy(names, None).await.unwrap()),
-            Add => drop(self.deploy(&["t", "other"], None).await.unwrap()),
-            AddEarliest => drop(self.deploy(&["t", "other"], Some(0)).await.unwrap()),
-            AddFromNow => drop(self.deploy(&["t", "other"], Some(world.hub.now_ms())).await.unwrap()),
+            Deploy(names) => self.deploy(names, None).await.unwrap(),
+            Add => self.deploy(&["t", "other"], None).await.unwrap(),
+            AddEarliest => self.deploy(&["t", "other"], Some(0)).await.unwrap(),
+            AddFromNow => self.deploy(&["t", "other"], Some(world.hub.now_ms())).await.unwrap(),
             Enable(enabled) => world.enable("w", enabled, None).await,
             Replay => world.enable("w", true, Some(self.began_ms)).await,
             Skip => world.enable("w", true, Some(world.hub.now_ms())).await,
@@ -234,11 +234,12 @@ async fn a_trigger_that_shares_a_position_gets_no_time_of_its_own() {
     case.take(Deploy(&["t"])).await;
     (1..=4).for_each(|number| case.send(false, number));
     pass(1).await;
-    let warnings = case.deploy(&["t", "twins"], Some(0)).await.unwrap();
-    assert!(warnings[0].message.starts_with("--from doesn't apply"), "{warnings:?}");
+    let refusal = case.deploy(&["t", "twins"], Some(0)).await.unwrap_err();
+    assert!(refusal.text.starts_with("--from can't apply"), "{refusal:?}");
+    case.deploy(&["t", "twins"], None).await.unwrap();
     pass(120).await;
     assert_eq!(case.world.emitted(), ["1", "2", "3", "4"]);
-    assert!(case.deploy(&["twins"], Some(0)).await.unwrap().is_empty());
+    case.deploy(&["twins"], Some(0)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
