@@ -21,7 +21,8 @@ use fleetline_settings::definitions::app_sign_in::{APP_SETTING_PREFIX, APP_SIGN_
 use fleetline_settings::definitions::authorities::AUTHORITIES;
 use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::policies::POLICIES;
-use fleetline_settings::{LevelRequirement, SETTINGS, Setting, migration};
+use fleetline_settings::references::{self, Target};
+use fleetline_settings::{LevelRequirement, Problem, SETTINGS, Setting, migration};
 use fleetline_types::streams::{CATALOG_SETTING, StreamCatalog};
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -118,6 +119,21 @@ impl HubSettings {
     /// If the setting is not listed in [`SETTINGS`].
     pub fn json<T>(&self, setting: &Setting<T>) -> serde_json::Value {
         setting.to_json(&self.cache.entry(setting.name).bytes)
+    }
+
+    /// Whether the hub has the stream or the policy that a setting names.
+    pub fn has_target(&self, target: Target, name: &str) -> bool {
+        match target {
+            Target::Stream => self.streams().get(name).is_some(),
+            Target::Policy => self.policies.contains_key(name),
+        }
+    }
+
+    /// An error for each name that `value` adds to a setting, and that stands for nothing in this hub.
+    pub fn missing_targets<T>(&self, setting: &Setting<T>, value: &serde_json::Value) -> Vec<Problem> {
+        references::new_problems(setting.name, value, &self.json(setting), |target, name| {
+            self.has_target(target, name)
+        })
     }
 
     /// Whether a function app has an entry in the setting `app-sign-in`, and exists.

@@ -14,6 +14,7 @@ pub(crate) mod readiness;
 pub(crate) mod rebuild_space;
 pub(crate) mod redundancy;
 pub(crate) mod retention;
+pub(crate) mod setting_defects;
 pub(crate) mod short_keys;
 pub(crate) mod snapshot_space;
 pub(crate) mod state_size;

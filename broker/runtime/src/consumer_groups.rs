@@ -21,6 +21,7 @@ use std::time::Duration;
 use fleetline_devices::{Commit, Request};
 use fleetline_hub::devices::hub::{DeviceHub, answered};
 use fleetline_hub::http::rest::RestError;
+use fleetline_hub::http::rest::from_json;
 use fleetline_hub::named_streams::{Source, is_hub_group};
 use fleetline_hub::stream::{CheckpointInfo, GroupAssignment, Hub, HubError, ReadFrom};
 use fleetline_types::streams::{
@@ -223,8 +224,8 @@ impl ConsumerGroups {
     }
 
     fn read_reset(&self, request: &[u8]) -> Result<(Vec<PartitionId>, ReadFrom), ChangeError> {
-        let Reset { to, partition } = serde_json::from_slice(request)
-            .map_err(|error| invalid(format!("invalid request body: {error}")))?;
+        let Reset { to, partition } =
+            from_json(request).map_err(|error| invalid(format!("invalid request body: {error}")))?;
         let mut partitions = self.partitions();
         match (partition, to) {
             (Some(index), _) => {

@@ -71,7 +71,7 @@ repeat it.")]
   fleetline alarm mute --device boiler-7 --for 2h --note 'Maintenance'
   fleetline alarm mute --device 'hall-2-*' --rule silent --until 2027-01-11T17:00:00Z
 
-It replaces a mute with the same device and rule. When the mute ends, each alarm that is still active gets its event.")]
+It extends a mute with the same device and rule. To shorten a mute, end it first. When the mute ends, each alarm that is still active gets its event.")]
     Mute(mutes::MuteArgs),
     /// Ends a mute early.
     #[command(after_help = "`fleetline alarm mutes` lists the IDs.")]

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use fleetline_hubfile::{describe_change, entry_path, summary};
-use fleetline_settings::hub_file::{Report, ignored_fields};
+use fleetline_settings::hub_file::Report;
 use serde_json::{Value, json};
 
 pub use self::apply::{ApplyError, ApplyOptions, LoadedFile};
@@ -114,9 +114,6 @@ impl ApplyArgs {
         let mut file = LoadedFile::read_all(self.files.clone()).await?;
         if self.check {
             file.check()?;
-            for warning in file.sections.iter().filter_map(|(name, value)| ignored_fields(name, value)) {
-                progress!("warning: {warning}");
-            }
             file.outdated().iter().for_each(|line| progress!("warning: {line}"));
             if self.json {
                 self.print(&Report::default());

@@ -23,7 +23,6 @@ use fleetline_settings::definitions::authorities::{AUTHORITIES, INACTIVE};
 use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
 use fleetline_settings::hub_file::{ChangeAction, difference};
-use fleetline_settings::unknown_fields::{self, Input};
 use fleetline_settings::{Form, SETTINGS, Setting, find};
 use http::Method;
 use serde_json::{Map, Value, json};
@@ -287,11 +286,7 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
     setting.parse_texts(&mut value);
     let drawn = complete(setting, &mut value, &stored)?;
     refuse_kept_keys(args, &value)?;
-    let mut problems = setting.new_problems(&value, &stored);
-    let ignored = unknown_fields::ignore(setting, Input::File, &mut problems);
-    if let Some(warning) = &ignored {
-        progress!("warning: {warning}");
-    }
+    let problems = setting.new_problems(&value, &stored);
     if !problems.is_empty() {
         let list: String = problems.iter().map(|problem| format!("\n  {problem}")).collect();
         return Err(CliError::Usage(format!(
@@ -316,7 +311,7 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
         }
     }
     effects.access.iter().for_each(|line| progress!("{}", escape::line(line)));
-    warnings.extend(effects.warnings.into_iter().filter(|warning| ignored.as_ref() != Some(warning)));
+    warnings.extend(effects.warnings);
     warnings.iter().for_each(|warning| progress!("warning: {}", escape::line(warning)));
     if !drawn.is_empty() {
         let part = drawn[0].rsplit_once('.').map_or(drawn[0].as_str(), |(part, _)| part);
@@ -375,7 +370,9 @@ fn wanted(args: &SetArgs, stored: &Value, version: u64) -> Result<Value, CliErro
         if setting.name == ROUTING.name {
             // The file can be an export of an earlier release.
             let stored = fleetline_settings::migration::todays_form(setting.name, stored);
-            for edit in fleetline_settings::migration::read_section(setting.name, &mut value, &|_| stored.clone()) {
+            for edit in
+                fleetline_settings::migration::read_section(setting.name, &mut value, &|_| stored.clone())
+            {
                 progress!("hint: {} is outdated: {}", escape::line(&edit.place), escape::line(&edit.text));
             }
         }

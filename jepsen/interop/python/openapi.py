@@ -154,7 +154,8 @@ def alarms(api: Api) -> None:
     trial = {"rule": {"when": "$body = 'one'"}, "deviceId": "d1"}
     assert api.call("POST /hub/alarm-rules/test", 200, body=trial).body["alarms"], "the rule matches"
     rules = {"never": {"when": "$body.t > 2 AND $body.t < 1"}}
-    api.call("PUT /hub/settings/alarm-rules", 204, body=rules, headers=ANY_VERSION)
+    api.call("PUT /hub/settings/alarm-rules", 400, body=rules, headers=ANY_VERSION)
+    api.call("PUT /hub/settings/alarm-rules", 204, body={"doubtful": {"when": "t > 2"}}, headers=ANY_VERSION)
     [rule] = api.call("GET /hub/alarm-rules", 200).body["rules"]
     assert rule["warnings"], rule
     api.call("PUT /hub/settings/alarm-rules", 204, body={}, headers=ANY_VERSION)

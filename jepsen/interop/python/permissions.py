@@ -188,8 +188,12 @@ def check_route(
         permission = f"`{WRITE}` + `{SERVICE}` + {permission}"
     values = dict.fromkeys(re.findall(r"{(\w+)}", pattern), "x")
     path = pattern.format_map({**values, "device": device, "module": "m", "file": f"{device}/f"})
-    # The invalid filter makes an allowed listener fail at once, instead of streaming.
-    path = path.replace("*", "x") + "?api-version=2022-06-01&hub=x&filter=%23/x"
+    path = path.replace("*", "x") + "?api-version=2022-06-01"
+    if pattern == "/hub/mqtt/messages":
+        # The invalid filter makes an allowed listener fail at once, instead of streaming.
+        path += "&filter=%23/x"
+    elif not pattern.startswith(("/hub/", "/routing/", "/functions/", "/workflows")):
+        path += "&hub=x"
     problems, expected = [], []
     for caller in callers:
         is_allowed, credential, name = caller.may(permission, device), caller.token, caller.audited

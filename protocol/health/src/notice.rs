@@ -5,7 +5,7 @@
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 22] = [
+const NOTICES: [&str; 23] = [
     // Advice about the configuration.
     "called-by-other-cluster",
     "cluster-key-differs",
@@ -22,6 +22,7 @@ const NOTICES: [&str; 22] = [
     "releases-differ",
     "retention-shortened",
     "setting-converted",
+    "setting-target-missing",
     "short-key",
     "uploads-one-copy",
     "workflow-access-not-enforced",

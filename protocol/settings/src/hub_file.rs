@@ -23,7 +23,6 @@ pub use self::report::{Change, ChangeAction, EntryName, ExportPage, Failure, Fie
 use crate::migration::FORMER_RULES;
 pub use crate::problem::FileProblem;
 use crate::schema::{Kind, Schema};
-use crate::unknown_fields::{self, Input};
 use crate::{Problem, SETTINGS, Setting};
 
 /// The largest request that plans or applies a file.
@@ -94,28 +93,22 @@ pub fn problems(name: &str, value: &Value) -> Vec<FileProblem> {
             }
         }
         _ => {
-            let (problems, _) = validate_whole(section, value);
+            let problems = validate_whole(section, value);
             found.extend(problems.into_iter().map(|problem| FileProblem::new(name, "", problem)));
         }
     }
     found
 }
 
-/// The warning that names the unknown fields that a section ignores. Only hub settings ignore fields.
-pub fn ignored_fields(name: &str, value: &Value) -> Option<String> {
-    validate_whole(crate::find(name)?, value).1
-}
-
-/// The differences of a section from its schema, and the warning about its ignored fields.
-fn validate_whole(section: &Setting, value: &Value) -> (Vec<Problem>, Option<String>) {
+/// The differences of a section from its schema.
+fn validate_whole(section: &Setting, value: &Value) -> Vec<Problem> {
     let mut value = value.clone();
     section.parse_texts(&mut value);
     // The hub supplies omitted keys, so any valid key can stand in for them.
     section.complete(&mut value, &Value::Null, &mut || "A".repeat(44));
     let mut problems = Vec::new();
     section.schema().validate(&value, "", &mut problems);
-    let warning = unknown_fields::ignore(section, Input::File, &mut problems);
-    (problems, warning)
+    problems
 }
 
 /// An entry of a section that is no hub setting, with the defaults of its omitted fields.

@@ -27,7 +27,9 @@ mod json_schema;
 #[doc(hidden)]
 pub mod macros;
 pub mod migration;
+pub mod placeholders;
 mod problem;
+pub mod references;
 mod restrictions;
 mod schema;
 mod secrets;

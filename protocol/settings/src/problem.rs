@@ -11,15 +11,12 @@ pub struct Problem {
     pub place: String,
     /// A description of the problem and of the expected value.
     pub text: String,
-    /// Whether the field is unknown. A node ignores such fields in stored values, because a later release may define them. In a
-    /// new value, they are usually typing errors.
-    pub is_unknown_field: bool,
 }
 
 impl Problem {
     /// An error at this path.
     pub fn new(place: &str, text: impl Into<String>) -> Problem {
-        Problem { place: place.to_owned(), text: text.into(), is_unknown_field: false }
+        Problem { place: place.to_owned(), text: text.into() }
     }
 
     /// Whether both are the same error, apart from positions in lists.
@@ -56,7 +53,7 @@ pub struct FileProblem {
 
 impl FileProblem {
     /// A problem of this entry.
-    pub fn new(section: &str, name: &str, Problem { place, text, .. }: Problem) -> FileProblem {
+    pub fn new(section: &str, name: &str, Problem { place, text }: Problem) -> FileProblem {
         FileProblem { section: section.to_owned(), name: name.to_owned(), place, text }
     }
 }

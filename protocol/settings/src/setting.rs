@@ -9,7 +9,7 @@ use crate::form::Form;
 use crate::help::FieldHelp;
 use crate::problem::Problem;
 use crate::schema::Schema;
-use crate::{migration, short_keys, url_credentials};
+use crate::{migration, placeholders, short_keys, url_credentials};
 
 /// The declaration of a hub setting whose value deserializes into `T`.
 #[derive(derive_more::Debug)]
@@ -36,6 +36,7 @@ struct Rules {
     schema: Schema,
     check: fn(&Value, &mut Vec<Problem>),
     check_change: fn(&Value, &Value, &mut Vec<Problem>),
+    check_defects: fn(&Value, &Value, &mut Vec<Problem>),
     on_write: fn(&mut Value, &Value),
     levels: [Option<LevelRequirement>; LEVEL_REQUIREMENTS_MAX],
     initial: Option<&'static str>,
@@ -73,6 +74,7 @@ impl<T> Setting<T> {
             schema,
             check: |_, _| {},
             check_change: |_, _, _| {},
+            check_defects: |_, _, _| {},
             on_write: |_, _| {},
             levels: [None; LEVEL_REQUIREMENTS_MAX],
             initial: None,
@@ -116,6 +118,12 @@ impl<T> Setting<T> {
     /// Adds a check of a new value against the stored value, which is its second argument. It refuses deletions that would grant access.
     pub const fn with_change_check(mut self, check: fn(&Value, &Value, &mut Vec<Problem>)) -> Setting<T> {
         self.rules.check_change = check;
+        self
+    }
+
+    /// Adds a check for [`Setting::defects`]. It skips the entries that its second argument has too.
+    pub const fn with_defect_check(mut self, check: fn(&Value, &Value, &mut Vec<Problem>)) -> Setting<T> {
+        self.rules.check_defects = check;
         self
     }
 
@@ -237,14 +245,14 @@ impl<T> Setting<T> {
     pub fn problems(&self, value: &Value) -> Vec<Problem> {
         let mut out = Vec::new();
         self.rules.schema.validate(value, "", &mut out);
-        // This check runs even after schema errors, because callers ignore some of those errors.
+        // This check runs even after schema errors, because the stored value may have those errors too.
         (self.rules.check)(value, &mut out);
         out
     }
 
     /// The validation errors that the stored value doesn't have already. A field that an earlier release accepted therefore doesn't
     /// block changes to other fields. New signing keys must also be long enough, and new URLs must have their credentials.
-    /// No deletion may lift a restriction.
+    /// No deletion may lift a restriction, and no change may add one of the [`Setting::defects`].
     pub fn new_problems(&self, value: &Value, stored: &Value) -> Vec<Problem> {
         let known = self.problems(stored);
         let is_new = |problem: &Problem| !known.iter().any(|known| known.is_like(problem));
@@ -253,9 +261,19 @@ impl<T> Setting<T> {
         let known = url_credentials::problems(&self.rules.schema, stored);
         let hidden = url_credentials::problems(&self.rules.schema, value);
         problems.extend(hidden.into_iter().filter(|problem| !known.contains(problem)));
+        problems.extend(placeholders::new_problems(self.name, &self.rules.schema, value, stored));
         self.rules.schema.report_emptied(value, stored, "", &mut problems);
         (self.rules.check_change)(value, stored, &mut problems);
+        (self.rules.check_defects)(value, stored, &mut problems);
         problems
+    }
+
+    /// The parts of a stored value that can't work as they are written. Only an earlier release can have stored them.
+    pub fn defects(&self, value: &Value) -> Vec<Problem> {
+        let found = placeholders::find(self.name, &self.rules.schema, value);
+        let mut defects: Vec<Problem> = found.into_iter().map(|(problem, _)| problem).collect();
+        (self.rules.check_defects)(value, &Value::Null, &mut defects);
+        defects
     }
 
     /// The errors among [`Setting::new_problems`] that refuse a short signing key.

@@ -5,9 +5,7 @@ use serde_json::{Map, Value};
 use crate::form::join;
 use crate::problem::Problem;
 use crate::schema::{Kind, Property, Schema};
-
-/// Precedes the known name that an unknown name resembles.
-pub(crate) const SUGGESTION: &str = "do you mean";
+use crate::unknown_fields::{is_comment, suggestion};
 
 impl Schema {
     pub(crate) fn validate(&self, value: &Value, path: &str, out: &mut Vec<Problem>) {
@@ -64,8 +62,10 @@ fn validate_object(properties: &[Property], given: &Map<String, Value>, path: &s
             Some(Schema { is_required: false, kind: Kind::Text { .. }, .. }) if value.is_null() => {}
             Some(schema) => schema.validate(value, &path, out),
             None => {
-                let text = unknown_field(name, properties);
-                out.push(Problem { is_unknown_field: true, ..Problem::new(&path, text) });
+                let names: Vec<&str> = properties.iter().map(|property| property.field.name).collect();
+                if !is_comment(name, &names) {
+                    out.push(Problem::new(&path, unknown_name("field", name, &names)));
+                }
             }
         }
     }
@@ -76,20 +76,9 @@ fn validate_object(properties: &[Property], given: &Map<String, Value>, path: &s
     }
 }
 
-fn unknown_field(name: &str, properties: &[Property]) -> String {
-    let names: Vec<&str> = properties.iter().map(|property| property.field.name).collect();
-    unknown_name("field", name, &names)
-}
-
 /// Says that `name` is none of `names`, and suggests a similar name.
 pub(crate) fn unknown_name(noun: &str, name: &str, names: &[&str]) -> String {
-    let edit_distance = |known: &str| strsim::levenshtein(&name.to_lowercase(), &known.to_lowercase());
-    match names.iter().map(|known| (edit_distance(known), known)).min() {
-        Some((distance, closest)) if distance <= 2 || distance * 3 <= name.len() => {
-            format!("there is no such {noun}: {SUGGESTION} {closest}?")
-        }
-        _ => format!("there is no such {noun}: the {noun}s are {}", names.join(", ")),
-    }
+    format!("there is no such {noun}: {}", suggestion(noun, name, names))
 }
 
 fn validate_count(count: usize, max: usize, path: &str, out: &mut Vec<Problem>) {

@@ -198,7 +198,7 @@ fn text_keys_are_only_for_services() {
     );
 }
 
-/// The lockout check also runs on a value with unknown fields, which a node ignores.
+/// The lockout check also runs on a value with unknown fields.
 #[test]
 fn nobody_locks_everybody_out() {
     let rights = json!(["manage"]);
@@ -210,7 +210,7 @@ fn nobody_locks_everybody_out() {
         owner.as_object_mut().unwrap().extend(limit.as_object().unwrap().clone());
         let found = find("policies").unwrap().problems(&json!({"owner": owner}));
         let locked = |text: &str| text.starts_with("no policy would be left");
-        assert!(found.iter().any(|problem| !problem.is_unknown_field && locked(&problem.text)), "{limit}");
+        assert!(found.iter().any(|problem| locked(&problem.text)), "{limit}");
     }
 }
 

@@ -116,7 +116,8 @@ impl Plan {
     /// # Errors
     /// A message with the cause, and with the position or the field.
     pub fn parse(json: &str) -> Result<Plan, String> {
-        let plan: Plan = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        let plan: Plan = fleetline_settings::unknown_fields::from_json(json.as_bytes())
+            .map_err(|error| error.to_string())?;
         plan.check_stages()?;
         if plan.window.as_ref().is_some_and(|window| window.from == window.to) {
             return Err("window: from and to must differ; leave the window out for the whole day".to_owned());

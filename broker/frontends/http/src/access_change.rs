@@ -104,17 +104,6 @@ impl AccessChange {
     }
 }
 
-/// A warning for each claim that maps to a policy which `settings` lack.
-pub(crate) fn missing_policies(sign_in: &SignIn, settings: &HubSettings) -> Vec<String> {
-    let is_missing = |source: &str| {
-        source.strip_prefix("policy ").is_some_and(|name| !settings.policies.contains_key(name))
-    };
-    let missing = sign_in.mappings().into_iter().filter(|(_, source)| is_missing(source));
-    missing
-        .map(|(claim, source)| format!("OIDC claim {claim} gives nothing yet, because there is no {source}"))
-        .collect()
-}
-
 /// The devices that `one` admits and `other` doesn't.
 fn extra_devices(one: &DeviceAuthority, other: Option<&DeviceAuthority>) -> Option<String> {
     let covers_all =

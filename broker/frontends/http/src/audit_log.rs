@@ -21,19 +21,6 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const ENTRIES_MAX: usize = 1000;
 /// Bytes of the lines that one node returns.
 const NODE_BYTES_MAX: usize = 1 << 20;
-/// The parameters of a search. A misspelled filter would select everything.
-const PARAMETERS: [&str; 10] = [
-    "since",
-    "until",
-    "caller",
-    "action",
-    "object",
-    "outcome",
-    "limit",
-    "before",
-    "skipNodes",
-    "api-version",
-];
 
 pub(crate) const SEARCH: Method<Search, Found> =
     Method::new(ServiceId::NODE_QUERIES, 2, Codec::json(), Codec::json());
@@ -90,10 +77,6 @@ pub async fn search_audit_log(
     if let Some(next) = next {
         response["next"] = json!(next);
     }
-    if let Some(unknown) = unknown_parameter(query) {
-        response["warning"] =
-            format!("the parameter {unknown:.40} is ignored: use {}", PARAMETERS[..8].join(", ")).into();
-    }
     Ok(response)
 }
 
@@ -140,9 +123,4 @@ fn parse(query: &Query) -> Result<(Search, Vec<NodeId>), String> {
     let skipped =
         text("skipNodes").split(',').filter(|id| !id.is_empty()).map(node).collect::<Result<_, _>>()?;
     Ok((search, skipped))
-}
-
-fn unknown_parameter(query: &Query) -> Option<String> {
-    let mut names = query.to_pairs().into_iter().map(|(name, _)| name);
-    names.find(|name| !PARAMETERS.iter().any(|known| known.eq_ignore_ascii_case(name)))
 }

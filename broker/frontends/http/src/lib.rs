@@ -44,6 +44,7 @@ mod service;
 mod setting_change;
 mod streams_api;
 mod timeouts;
+mod unknown_input;
 mod uploaded_files;
 mod websocket;
 
@@ -57,7 +58,7 @@ use fleetline_access::networks::Networks;
 use fleetline_access::route::{self, Query};
 use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::http::mount::Unencrypted;
-use fleetline_hub::http::rest::RestError;
+use fleetline_hub::http::rest::{InputCheck, RestError};
 use fleetline_hub::traces;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -356,6 +357,7 @@ async fn mounted(
         return Err(error);
     }
     request.extensions_mut().insert(RequestId(request_id.to_owned()));
+    request.extensions_mut().insert(InputCheck(unknown_input::check));
     Ok(mount.answer(request, peer).await)
 }
 

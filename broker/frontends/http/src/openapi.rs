@@ -13,9 +13,8 @@ use serde_json::{Map, Value, json};
 
 use crate::call::Call;
 use crate::reply::{self, Answer};
+use crate::unknown_input::OPERATIONS;
 
-/// OpenAPI operation objects by method and path.
-static OPERATIONS: LazyLock<Value> = LazyLock::new(|| parse(include_str!("openapi/operations.json")));
 static SCHEMAS: LazyLock<Value> = LazyLock::new(|| parse(include_str!("openapi/schemas.json")));
 
 /// The kinds of routes that are not part of the REST API: WebSocket upgrades, paths that only explain a missing feature, the

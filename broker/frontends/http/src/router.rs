@@ -13,7 +13,9 @@ use http::{Method, Response};
 use crate::call::{Call, Endpoint, Handler};
 use crate::reply::{Answer, Body};
 use crate::uploaded_files::blob_api;
-use crate::{authentication, device, errors, event_publishing, openapi, refusal_log, service, websocket};
+use crate::{
+    authentication, device, errors, event_publishing, openapi, refusal_log, service, unknown_input, websocket,
+};
 
 /// The oldest supported API version: the first version of Azure IoT Hub that wasn't a preview.
 const API_VERSION_MIN: &str = "2016-02-03";
@@ -135,6 +137,9 @@ impl Protocol for RoutedCall {
     }
 
     async fn handle(&mut self, handler: Handler) -> Answer {
+        if self.api == Some(Api::Hub) {
+            unknown_input::check(&self.call)?;
+        }
         handler(&mut self.call).await
     }
 

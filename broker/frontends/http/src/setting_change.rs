@@ -11,7 +11,6 @@ use fleetline_hub::settings::HubSettings;
 use fleetline_settings::definitions::access::ACCESS;
 use fleetline_settings::definitions::alarm_rules::{ALARM_RULES, AlarmRule};
 use fleetline_settings::definitions::app_sign_in::APP_SIGN_IN;
-use fleetline_settings::definitions::retention::RETENTION;
 use fleetline_settings::definitions::routing::{self, ROUTING};
 use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
 use fleetline_settings::{Problem, Setting};
@@ -61,11 +60,8 @@ pub(crate) fn published_apps(
     published.map(|(app, _)| Problem::new(app, text)).collect()
 }
 
-/// The warnings about the alarm rules that a change adds or edits, and about a lower retention. Other settings have none.
+/// The warnings about the alarm rules that a change adds or edits. Other settings have none.
 pub(crate) fn rule_warnings(setting: &Setting, current: &Value, value: &Value) -> Vec<String> {
-    if setting.name == RETENTION.name {
-        return lowered_limits(current, value);
-    }
     if setting.name != ALARM_RULES.name {
         return Vec::new();
     }
@@ -76,17 +72,6 @@ pub(crate) fn rule_warnings(setting: &Setting, current: &Value, value: &Value) -
         warnings.extend(rule.warnings().iter().map(|warning| format!("{}.{name}.{warning}", setting.name)));
     }
     warnings
-}
-
-/// The size 0 follows the disks, so it may be above or below any other size.
-fn lowered_limits(current: &Value, value: &Value) -> Vec<String> {
-    let warning = |field: &str| {
-        let (old, new) = (current[field].as_u64()?, value[field].as_u64()?);
-        (new < old || (old == 0 && new > 0)).then(|| {
-            format!("retention.{field} changes from {old} to {new}: records beyond the new limit are permanently deleted within a minute")
-        })
-    };
-    ["retentionMs", "retentionBytes"].into_iter().filter_map(warning).collect()
 }
 
 /// The bytes that replace the setting's value in `settings` with a value from [`prepare`].
@@ -143,18 +128,6 @@ mod tests {
     use fleetline_types::FEATURE_LEVEL;
 
     use super::*;
-
-    #[test]
-    fn a_retention_that_may_be_lower_causes_a_warning() {
-        let limits =
-            |(time_ms, bytes): (u64, u64)| json!({ "retentionMs": time_ms, "retentionBytes": bytes });
-        for (old, new, count) in
-            [((5, 0), (5, 0), 0), ((5, 5), (9, 9), 0), ((5, 0), (4, 9), 2), ((5, 5), (5, 0), 1)]
-        {
-            let warnings = rule_warnings(&RETENTION.untyped(), &limits(old), &limits(new));
-            assert_eq!(warnings.len(), count, "{old:?} to {new:?}");
-        }
-    }
 
     #[test]
     fn a_field_of_a_higher_level_is_refused_unless_it_has_its_default() {

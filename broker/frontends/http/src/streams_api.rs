@@ -18,9 +18,10 @@ use fleetline_hub::named_streams::{
     StreamRetention,
 };
 use fleetline_iothub::errors::ErrorCode;
-use fleetline_iothub::model::{from_object, json_text};
+use fleetline_iothub::model::json_text;
 use fleetline_runtime::service::Service;
 use fleetline_settings::text_values;
+use fleetline_settings::unknown_fields::from_json;
 use fleetline_types::PartitionId;
 use fleetline_types::utc::format_time;
 use futures::future::join_all;
@@ -69,8 +70,9 @@ impl StreamFields {
         let body = request.read_body(BODY_BYTES_MAX).await?;
         match json_text(&body) {
             [] => Ok(StreamFields::default()),
-            text => from_object(text)
-                .map_err(|error| RestError::invalid(format!("the stream is invalid: {error}"))),
+            text => {
+                from_json(text).map_err(|error| RestError::invalid(format!("the stream is invalid: {error}")))
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use fleetline_access::route::{self, Found, NoRoute, Route};
+pub use fleetline_settings::unknown_fields::from_json;
 use fleetline_types::percent;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
@@ -26,6 +27,10 @@ pub type RestResult = Result<Response<Body>, RestError>;
 
 /// The handler of a route.
 pub type Handler<S> = fn(Arc<S>, RestRequest) -> BoxFuture<'static, RestResult>;
+
+/// An extension of a request, with which the front end refuses input that the handler would ignore. It runs after authorization.
+#[derive(Clone, Copy)]
+pub struct InputCheck(pub fn(&RestRequest) -> Result<(), RestError>);
 
 /// A route and its handler.
 pub struct Endpoint<S>(pub Route, pub Handler<S>);
@@ -93,6 +98,9 @@ impl<S: RestApi> Protocol for ServiceCall<S> {
     }
 
     async fn handle(&mut self, handler: Handler<S>) -> RestResult {
+        if let Some(InputCheck(check)) = self.request.extensions().get::<InputCheck>() {
+            check(&self.request)?;
+        }
         let recheck = self.request.recheck();
         let response = handler(self.service.clone(), self.request.hand_over()).await?;
         recheck.map_or(Ok(()), |recheck| recheck())?;

@@ -274,6 +274,11 @@ impl Health {
         found.extend(DEFERRED_LOGINS.issues_of_node(this));
         found.extend(retained_messages::findings(&self.hosting, this));
         found.extend(crate::health::consumer_groups::findings(&self.hosting, &self.control.streams(), this));
+        let view = self.control.view();
+        found.extend(crate::health::setting_defects::findings(
+            |name| view.hub_value(name),
+            &self.control.streams(),
+        ));
         found.extend(self.short_keys.findings(&self.control, this));
         found.extend(self.cluster_key.finding());
         found.extend(self.readiness.finding());

@@ -13,7 +13,9 @@ use fleetline_access::route::Route;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::{AskError, DeviceHub};
 use fleetline_hub::http::mount::HttpMount;
-use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::http::rest::{
+    Endpoint, RestApi, RestError, RestRequest, RestResult, from_json, json_response,
+};
 use fleetline_hub::periodic;
 use fleetline_types::PartitionId;
 use fleetline_types::utc::format_time;
@@ -168,7 +170,7 @@ impl LossReport {
     }
 
     async fn serve_acknowledgement(self: Arc<Self>, mut request: RestRequest) -> RestResult {
-        let Acknowledgement { reader } = serde_json::from_slice(&request.read_body(BODY_BYTES_MAX).await?)
+        let Acknowledgement { reader } = from_json(&request.read_body(BODY_BYTES_MAX).await?)
             .map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))?;
         request.set_audited_object(reader.clone());
         let losses = self.acknowledge(&reader).await?;

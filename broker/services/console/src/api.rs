@@ -14,7 +14,7 @@ pub(crate) mod telemetry;
 pub(crate) mod twins;
 
 use fleetline_access::console_token::ConsoleSession;
-use fleetline_hub::http::rest::{RestError, RestRequest};
+use fleetline_hub::http::rest::{RestError, RestRequest, from_json};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ fn limit(call: &RestRequest, default: usize, max: usize) -> Result<usize, RestEr
 
 /// The request's body, which is JSON.
 fn body<T: DeserializeOwned>(call: &RestRequest) -> Result<T, RestError> {
-    serde_json::from_slice(call.buffered_body())
+    from_json(call.buffered_body())
         .map_err(|error| RestError::invalid(format!("invalid request body: {error}")))
 }
 

@@ -14,7 +14,7 @@ use fleetline_access::audit::Kind;
 use fleetline_access::route::Route;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
-use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest};
+use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, from_json};
 use fleetline_runtime::Service;
 use fleetline_types::utc::format_time;
 use serde::de::DeserializeOwned;
@@ -248,7 +248,7 @@ impl Delivery {
 async fn read_json<T: DeserializeOwned>(request: &mut RestRequest) -> Result<T, RestError> {
     let body = request.read_body(BODY_BYTES_MAX).await?;
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body[..]).trim_ascii();
-    serde_json::from_slice(if body.is_empty() { &b"{}"[..] } else { body })
+    from_json(if body.is_empty() { &b"{}"[..] } else { body })
         .map_err(|error| RestError::invalid(format!("the request body is invalid: {error}")))
 }
 

@@ -27,9 +27,6 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    pub(crate) const PARAMETERS: [&str; 8] =
-        ["decode", "each", "series", "time", "timeZone", "bySeries", "numbers", "listFields"];
-
     /// Reads and checks the parameters.
     pub(crate) fn parse(
         parameters: &Parameters,

@@ -17,8 +17,6 @@ use crate::options::Options;
 use crate::order::Order;
 use crate::subject::{Kind, Subject};
 
-/// The parameters of both routes.
-const COMMON: [&str; 8] = ["since", "until", "order", "limit", "continuation", "field", "step", "format"];
 /// A number that the parser of times refuses counts as milliseconds from this value on, which is in 1973. A smaller number is
 /// probably a duration without its unit.
 const TIME_MS_MIN: u64 = 100_000_000_000;
@@ -46,23 +44,11 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    /// Reads the common parameters. `own` names the other parameters of the route.
-    pub(crate) fn parse(
-        parameters: &Parameters,
-        own: &[&str],
-        subject: Subject,
-        now_ms: u64,
-    ) -> Result<Query, RestError> {
-        let known = [own, &COMMON[..], &Options::PARAMETERS[..]].concat();
+    /// Reads the common parameters.
+    pub(crate) fn parse(parameters: &Parameters, subject: Subject, now_ms: u64) -> Result<Query, RestError> {
         let mut fields: Vec<String> = Vec::new();
         for (name, value) in parameters.to_pairs() {
-            let is = |other: &&str| name.eq_ignore_ascii_case(other);
-            // Azure's SDKs add a version to each request, and a query string can have empty parts.
-            if !known.iter().chain(&["api-version", ""]).any(is) {
-                let text = format!("the parameter {} is unknown; use {}", quoted(&name), known.join(", "));
-                return Err(RestError::invalid(text));
-            }
-            if is(&"field") && !fields.contains(&value) {
+            if name.eq_ignore_ascii_case("field") && !fields.contains(&value) {
                 if value.is_empty() || value.len() > FIELD_BYTES_MAX {
                     return Err(invalid("field", "a path of 1 to 256 bytes, such as gps.lat", &value));
                 }

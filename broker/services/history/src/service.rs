@@ -129,8 +129,7 @@ impl History {
             may_read_twins,
             is_redacted: !viewer.sees_secrets(),
         };
-        let own = ["kind", "module", "includeDeleted"];
-        let mut query = Query::parse(&request.query, &own, Subject::Device(device), devices.now_ms())?;
+        let mut query = Query::parse(&request.query, Subject::Device(device), devices.now_ms())?;
         let includes_deleted = request.query.flag("includeDeleted")?.unwrap_or(false);
         let partition = partition_of_key(id.as_bytes(), devices.partitions());
         if !includes_deleted && let Subject::Device(device) = &mut query.subject {
@@ -143,7 +142,7 @@ impl History {
         let topic = parse_topic(&request.query)?;
         let partition = (self.topics)(&topic);
         let now_ms = self.cluster.devices().now_ms();
-        let query = Query::parse(&request.query, &["topic"], Subject::Topic(topic), now_ms)?;
+        let query = Query::parse(&request.query, Subject::Topic(topic), now_ms)?;
         match partition {
             Some(partition) => self.serve(partition, query).await,
             None => respond(&self.memory, query.is_csv, empty_answer(&query, now_ms)),

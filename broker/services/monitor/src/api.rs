@@ -7,6 +7,7 @@ mod alarms;
 mod health;
 mod lists;
 mod mutes;
+mod names;
 mod rule_test;
 mod rules;
 

@@ -5,6 +5,7 @@
 //! Not here: holding the events back, and releasing them (`evaluator/incidents.rs`).
 
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
 use serde::{Deserialize, Serialize};
 
@@ -44,30 +45,31 @@ pub(crate) fn current(cluster: &dyn Cluster) -> (Vec<Mute>, u64) {
     (mutes, stored.version)
 }
 
-/// Changes the list of mutes. `change` can run several times.
-pub(crate) async fn change(
+/// Changes the list of mutes. `change` can run several times, and its last result is returned.
+pub(crate) async fn change<T>(
     cluster: &dyn Cluster,
-    change: impl Fn(&mut Vec<Mute>) -> Result<(), HubError>,
-) -> Result<(), HubError> {
+    change: impl Fn(&mut Vec<Mute>) -> Result<T, RestError>,
+) -> Result<T, RestError> {
     cluster.latest_settings().await?;
     for _ in 0..ATTEMPTS_MAX {
         let (mut mutes, version) = current(cluster);
-        change(&mut mutes)?;
+        let result = change(&mut mutes)?;
         if mutes.len() > MUTES_MAX {
             let text = format!(
                 "a hub can have {MUTES_MAX} mutes: end some, or mute a rule or a prefix of device IDs"
             );
-            return Err(HubError::Invalid(text));
+            return Err(RestError::invalid(text));
         }
         let value = serde_json::to_vec(&mutes).map_err(|error| HubError::Internal(error.to_string()))?;
         let error = match cluster.devices().put_setting(MUTES_SETTING, value.into(), version).await {
             Err(error) if error.is_definite() => error,
-            other => return other,
+            other => return other.map(|()| result).map_err(RestError::from),
         };
         cluster.latest_settings().await?;
         if cluster.setting(MUTES_SETTING).version == version {
-            return Err(error);
+            return Err(error.into());
         }
     }
-    Err(HubError::Busy { reason: "other requests are changing the mutes".to_owned(), retry_after_ms: 1000 })
+    Err(HubError::Busy { reason: "other requests are changing the mutes".to_owned(), retry_after_ms: 1000 }
+        .into())
 }

@@ -176,19 +176,10 @@ async fn set(rest: &mut Rest, name: &str, definition: &str) -> Result<String, Cl
     let is_new = edit.value["endpoints"][name].is_null();
     edit.put_endpoint(name, &endpoint)?;
     edit.save(rest).await?;
-    for field in fields_with_placeholder(&endpoint) {
-        progress!("warning: ${{…}} in `{field}` is sent as it is: only `urlSuffix` and `body` are templates");
-    }
     if is_new {
         progress!("hint: `fleetline route set NAME --endpoint {name}` sends messages to it");
     }
     Ok(format!("{} the endpoint {name}", if is_new { "created" } else { "changed" }))
-}
-
-/// The fields of an endpoint that look like templates, but aren't.
-fn fields_with_placeholder(endpoint: &Value) -> Vec<&'static str> {
-    let has_placeholder = |field: &&str| endpoint[*field].to_string().contains("${");
-    ["url", "headers"].into_iter().filter(has_placeholder).collect()
 }
 
 async fn delete(rest: &mut Rest, name: &str, yes: bool) -> Result<String, CliError> {
@@ -278,14 +269,6 @@ fn details(endpoint: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn placeholders_outside_templates_are_found() {
-        let endpoint =
-            json!({ "url": "https://a", "headers": { "Site": "${site}" }, "urlSuffix": "/${site}" });
-        assert_eq!(fields_with_placeholder(&endpoint), ["headers"]);
-        assert_eq!(fields_with_placeholder(&json!({ "url": "https://a/${site}" })), ["url"]);
-    }
 
     #[test]
     fn later_facts_do_not_move_the_first_lines() {

@@ -137,7 +137,8 @@ impl RestClient {
         self.call(&Request::new(Method::POST, &["hub", "alarms", "ack"]).json(alarms.json())).await?.json()
     }
 
-    /// Holds back the events of new alarms. It replaces a mute with the same device and rule, so you can repeat it.
+    /// Holds back the events of new alarms. It extends a mute with the same device and rule, so you can repeat it.
+    /// The hub refuses a mute that would end before that mute, and a rule or a device that doesn't exist.
     pub async fn mute_alarms(&self, mute: &NewMute) -> Result<Mute, RestError> {
         self.call(&Request::new(Method::POST, &["hub", "alarm-mutes"]).json(mute.json())).await?.json()
     }

@@ -2,7 +2,7 @@
 //!
 //! Validation and evaluation parse the expressions with the same functions, so a stored rule can always be evaluated.
 
-mod warnings;
+mod defects;
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,8 @@ pub const ALARM_RULES: Setting<BTreeMap<String, AlarmRule>> = Setting::new(
 }"#,
 )
 .needs_level(super::date_orders::DATE_ORDERS)
-.with_check(check_kinds);
+.with_check(check_kinds)
+.with_defect_check(defects::check);
 
 setting_struct! {
     /// A threshold on the messages of devices, or a limit on their silence.
@@ -56,7 +57,7 @@ setting_struct! {
         /// Decodes the body, as in a route. A rule can't decode Sparkplug.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub decode: Option<Decode> => Decode::SCHEMA,
-        /// The items of a message that are readings, as in a route. Expressions read them as `$item`.
+        /// The items of a message that are readings, as in a route. Expressions read them as `$item`. It needs `series` or `time`.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub each: String => Schema::text(checks::any),
         /// An expression that names the sensor of a reading, such as `$body.tag`. Each sensor gets its own alarm. Modules and components are always separate.

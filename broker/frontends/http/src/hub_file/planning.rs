@@ -10,7 +10,6 @@ use fleetline_hub::settings::HubSettings;
 use fleetline_runtime::ownership::{self, Claim};
 use fleetline_runtime::resources::{Entry, Plan, ResourceError, ResourceResult, Resources, Stored};
 use fleetline_settings::definitions::app_sign_in::{APP_SIGN_IN, unknown_app_warning};
-use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::definitions::routing::ROUTING;
 use fleetline_settings::hub_file::apps::FUNCTION_APPS;
@@ -28,7 +27,6 @@ use super::leftovers::{Claims, Tracker, Tracking};
 use super::request::{Context, File};
 use super::start::{Comparison, History};
 use super::{registry_passwords, settings};
-use crate::access_change::missing_policies;
 use crate::call::hex;
 use crate::setting_change::rule_warnings;
 
@@ -198,7 +196,6 @@ impl Planned {
             let value =
                 serde_json::from_str(text).map_err(|error| RestError::invalid(format!("{name}: {error}")))?;
             keys.extend(hub_file::split(section, &value).into_keys());
-            self.warnings.extend(hub_file::ignored_fields(name, &value));
             self.settings.insert(section.documented_name(), value);
         } else if let Some(kind) = context.resources(section).map(|resources| resources.kind()) {
             context.require(section, &[kind.read, kind.write].concat())?;
@@ -251,8 +248,8 @@ impl Planned {
                 .extend(claims.iter().map(|(key, _)| key.clone()).filter(|key| entries.contains_key(key)));
         } else {
             if prunes {
-                self.warnings
-                    .push(format!("{name} is not pruned, because its service is turned off on this node"));
+                let text = "it can't be pruned, because its service is turned off on this node";
+                self.refuse(name, "", [Problem::new("", text)]);
             }
             return Ok(());
         }
@@ -282,7 +279,8 @@ impl Planned {
             if name == POLICIES.name {
                 context.require(setting, &[Action::AccessPolicies])?;
             }
-            match settings::new_value(context, &self.plan, &snapshot, setting, given) {
+            let policies = self.settings.get(POLICIES.name).unwrap_or(&Value::Null);
+            match settings::new_value(context, &self.plan, &snapshot, setting, given, policies) {
                 Ok((value, access)) => {
                     self.access.extend(access.lines);
                     self.warnings.extend(access.warnings);
@@ -308,9 +306,6 @@ impl Planned {
             let stored = context.cluster.setting(name);
             Some((stored.version, values.get(name).cloned().unwrap_or(stored.value)))
         }));
-        if values.contains_key(OIDC.name) {
-            self.warnings.extend(missing_policies(&self.plan.settings.sign_in, &self.plan.settings));
-        }
         Ok(())
     }
 

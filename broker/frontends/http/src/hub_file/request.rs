@@ -21,6 +21,7 @@ use fleetline_settings::definitions::access::ACCESS;
 use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::hub_file::{ChangeAction, REQUEST_BYTES_MAX};
+use fleetline_settings::unknown_fields::from_json;
 use fleetline_settings::{Setting, checks};
 use futures::future::BoxFuture;
 use serde::Deserialize;
@@ -80,7 +81,7 @@ fn default_owner() -> String {
 impl File {
     pub(super) async fn read(request: &mut RestRequest) -> Result<File, RestError> {
         let body = request.read_body(REQUEST_BYTES_MAX).await?;
-        let file: File = serde_json::from_slice(json_text(&body))
+        let file: File = from_json(json_text(&body))
             .map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))?;
         checks::name(&file.owner).map_err(|error| RestError::invalid(format!("owner: {error}")))?;
         if file.adopt && file.forget {

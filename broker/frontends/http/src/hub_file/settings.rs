@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use fleetline_hub::devices::identities::new_key;
 use fleetline_hub::settings::HubSettings;
 use fleetline_runtime::resources::Plan;
-use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
+use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::hub_file::apps::FUNCTION_APPS;
 use fleetline_settings::hub_file::messaging::STREAMS;
-use fleetline_settings::unknown_fields::{self, Input};
+use fleetline_settings::references::{self, Target};
 use fleetline_settings::{Problem, Setting, hub_file};
 use serde_json::Value;
 
@@ -20,13 +20,14 @@ use crate::setting_change;
 /// The largest setting that the control group stores.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The value to store in place of the value in `snapshot`, and its effects on access.
+/// The value to store in place of the value in `snapshot`, and its effects on access. `policies` is that section of the file.
 pub(super) fn new_value(
     context: &Context,
     plan: &Plan,
     snapshot: &HubSettings,
     setting: &Setting,
     given: &Value,
+    policies: &Value,
 ) -> Result<(Value, AccessChange), Vec<Problem>> {
     let mut given = given.clone();
     setting.parse_texts(&mut given);
@@ -39,15 +40,11 @@ pub(super) fn new_value(
     );
     setting.complete(&mut value, &current, &mut || new_key(&*context.devices));
     let mut problems = setting.new_problems(&value, &current);
-    // `planning` gives the warning.
-    unknown_fields::ignore(setting, Input::File, &mut problems);
     for short in setting.new_short_keys(&value, &current) {
         problems.retain(|problem| *problem != short);
         problems.extend((!context.allows_short_keys).then(|| short_key_problem(&short.place)));
     }
-    if setting.name == ROUTING.name {
-        problems.extend(missing_streams(plan, &value, &current));
-    }
+    problems.extend(missing_targets(plan, policies, setting, &value, &current));
     problems.extend(setting_change::published_apps(snapshot, setting, &value, |app| {
         plan.prunes(&FUNCTION_APPS, app)
     }));
@@ -63,35 +60,30 @@ pub(super) fn new_value(
     Ok((value, change))
 }
 
-/// The references to streams that the file would break or add in vain.
-fn missing_streams(plan: &Plan, routing: &Value, current: &Value) -> Vec<Problem> {
-    let known = stream_references(current);
-    let problem = |(place, stream): (String, String)| {
-        let is_known = (stream == BUILT_IN && routing["builtIn"] == "routed")
-            || plan.settings.streams().get(&stream).is_some()
-            || plan.names(&STREAMS).any(|name| name.eq_ignore_ascii_case(&stream))
-            || known.iter().any(|(_, known)| *known == stream);
-        if plan.prunes(&STREAMS, &stream) {
-            return Some(Problem::new(
-                &place,
-                format!("the stream {stream:?} is still in use, so it can't be pruned"),
-            ));
+/// The names in a setting that the file would add in vain, and the streams that it would take away from them.
+fn missing_targets(
+    plan: &Plan,
+    policies: &Value,
+    setting: &Setting,
+    value: &Value,
+    current: &Value,
+) -> Vec<Problem> {
+    let exists = |target, name: &str| match target {
+        Target::Stream => {
+            plan.settings.has_target(target, name)
+                || plan.names(&STREAMS).any(|listed| listed.eq_ignore_ascii_case(name))
         }
-        (!is_known).then(|| {
-            Problem::new(&place, format!("there is no stream {stream:?}: add it to the section streams"))
-        })
+        Target::Policy => {
+            (plan.settings.has_target(target, name) && !plan.prunes(&POLICIES, name))
+                || policies.get(name).is_some()
+        }
     };
-    stream_references(routing).into_iter().filter_map(problem).collect()
-}
-
-/// The paths of the fields that name a stream, each with that name in lower case.
-fn stream_references(routing: &Value) -> Vec<(String, String)> {
-    let routes = routing["routes"].as_array().into_iter().flatten().enumerate();
-    let endpoints = routing["endpoints"].as_object().into_iter().flatten();
-    routes
-        .map(|(index, route)| (format!("routes[{index}].stream"), route))
-        .chain(endpoints.map(|(name, endpoint)| (format!("endpoints.{name}.stream"), endpoint)))
-        .filter_map(|(place, user)| Some((place, user["stream"].as_str()?.to_ascii_lowercase())))
-        .filter(|(_, stream)| !stream.is_empty())
-        .collect()
+    let mut problems = references::new_problems(setting.name, value, current, exists);
+    for reference in references::all(setting.name, value) {
+        if reference.target == Target::Stream && plan.prunes(&STREAMS, &reference.name) {
+            let text = format!("the stream {:?} is still in use, so it can't be pruned", reference.name);
+            problems.push(Problem::new(&reference.place, text));
+        }
+    }
+    problems
 }

@@ -12,15 +12,13 @@ use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
 use fleetline_runtime::ownership;
-use fleetline_settings::definitions::oidc::OIDC;
 use fleetline_settings::definitions::policies::POLICIES;
-use fleetline_settings::unknown_fields::{self, Input};
 use fleetline_settings::{Problem, SETTINGS, Setting, hub_file};
 use futures::future::join_all;
 use http::{StatusCode, header};
 use serde_json::{Map, Value, json};
 
-use crate::access_change::{AccessChange, missing_policies};
+use crate::access_change::AccessChange;
 use crate::call::Call;
 use crate::errors;
 use crate::reply::{self, Answer};
@@ -52,6 +50,11 @@ pub(crate) async fn put(call: &mut Call) -> Answer {
     let mut value: Value = from_object(&body).map_err(|error| errors::malformed("setting", &error))?;
     setting.parse_texts(&mut value);
     catch_up(call, setting).await?;
+    if !call.settings.missing_targets(setting, &value).is_empty() {
+        // Another node may have just created the stream or the policy.
+        call.hub().latest_settings().await?;
+        reload(call).await?;
+    }
     let accepts_any = call.header(header::IF_MATCH.as_str()).map(parse_if_match) == Some(IfMatch::Any);
     for _ in 0..ATTEMPTS_MAX {
         match replace(call, setting, value.clone()).await {
@@ -73,7 +76,7 @@ pub(super) async fn reload(call: &mut Call) -> Result<(), RestError> {
 async fn replace(call: &Call, setting: &Setting, mut value: Value) -> Answer {
     let current = call.settings.json(setting);
     setting.restore_omitted(&mut value, &current);
-    let warning = validate(call, setting, &value, &current)?;
+    validate(call, setting, &value, &current)?;
     let value = setting_change::prepare(&**call.hub(), &call.settings, call.peer().address, setting, value)
         .map_err(RestError::invalid)?;
     let expected = expected_version(call, call.settings.version(setting))?;
@@ -86,11 +89,8 @@ async fn replace(call: &Call, setting: &Setting, mut value: Value) -> Answer {
     let stored = setting_change::to_store(&**call.hub(), &call.settings, setting, &value);
     store(call, setting, stored.map_err(RestError::invalid)?, expected).await?;
     release_entries(call, setting, &current, &value).await;
-    let mut warnings: Vec<String> = change.warnings.into_iter().chain(warning).collect();
+    let mut warnings = change.warnings;
     warnings.extend(setting_change::rule_warnings(setting, &current, &value));
-    if setting.name == OIDC.name {
-        warnings.extend(missing_policies(&serde_json::from_value(value).unwrap_or_default(), &call.settings));
-    }
     let mut response = if wants_report {
         reply::json(&json!({ "version": expected + 1, "access": change.lines, "warnings": warnings }))?
     } else {
@@ -157,17 +157,11 @@ pub(super) fn require_policies(call: &Call) -> Result<(), RestError> {
     Err(RestError::forbidden(missing.unwrap_or_default()))
 }
 
-/// Returns the warning about ignored fields.
-fn validate(
-    call: &Call,
-    setting: &Setting,
-    value: &Value,
-    current: &Value,
-) -> Result<Option<String>, RestError> {
+fn validate(call: &Call, setting: &Setting, value: &Value, current: &Value) -> Result<(), RestError> {
     let mut problems = setting.new_problems(value, current);
     problems.extend(setting_change::published_apps(&call.settings, setting, value, |_| false));
-    let warning = unknown_fields::ignore(setting, Input::Request, &mut problems);
-    if problems.is_empty() { Ok(warning) } else { Err(invalid(&problems)) }
+    problems.extend(call.settings.missing_targets(setting, value));
+    if problems.is_empty() { Ok(()) } else { Err(invalid(&problems)) }
 }
 
 fn invalid(problems: &[Problem]) -> RestError {

@@ -410,18 +410,36 @@ async fn a_new_short_key_is_a_problem_unless_the_request_allows_it() {
 }
 
 #[tokio::test]
-async fn an_ignored_field_of_a_setting_gets_a_warning_and_is_no_difference() {
+async fn a_comment_in_a_setting_is_no_difference() {
     let world = world();
     let mut sections = plant();
     apply(&world, sections.clone(), false).await;
     sections["routing"]["routes"][0]["description"] = "for billing".into();
     let body = json!({ "sections": sections }).to_string();
     let report = world.owner("POST", "/hub/apply", &[], &body).await.json();
-    assert_eq!(
-        report["warnings"],
-        json!(["the setting routing ignores unknown fields: routes[0].description"])
-    );
+    assert!(report["warnings"][0].is_null() && report["problems"][0].is_null(), "{report}");
     assert_eq!(apply(&world, sections, false).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_claim_can_name_a_policy_of_the_same_file() {
+    let world = world();
+    let mut sections = plant();
+    for (policy, problems) in [("raeder", 1), ("reader", 0)] {
+        sections["oidc"] = json!({ "issuer": "https://login.test", "clientId": "c", "people": { "policies": { "staff": policy } } });
+        assert_eq!(
+            post(&world, "/hub/apply", json!({ "sections": sections })).await.problems.len(),
+            problems
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_mounted_route_refuses_an_unknown_parameter_after_authorization() {
+    let world = world();
+    let target = "/hub/export?secret=true";
+    assert!(world.owner("GET", target, &[], "").await.error_text().contains("do you mean secrets?"));
+    assert_eq!(world.request(&world.policy("device"), "GET", target, &[], b"").await.status, 401);
 }
 
 #[tokio::test]

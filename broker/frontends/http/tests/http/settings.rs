@@ -76,7 +76,7 @@ async fn a_node_that_is_behind_applies_if_match_to_the_current_version() {
         let world = World::new();
         world.node.fall_behind();
         let endpoint =
-            json!({"kind": "stream", "stream": "s", "generation": 5, "startMs": 4, "createdVersion": 1});
+            json!({"kind": "topic", "topic": "s", "generation": 5, "startMs": 4, "createdVersion": 1});
         let routing = json!({"endpoints": {"old": endpoint}}).to_string();
         world.hub.put("routing", routing.clone());
         assert_eq!(world.owner("PUT", "/hub/settings/routing", &[condition], &routing).await.status, status);
@@ -104,8 +104,7 @@ async fn a_change_does_not_undo_the_revocation_of_its_caller() {
 async fn a_node_that_is_behind_does_not_create_an_endpoint_again() {
     let world = World::new();
     world.node.fall_behind();
-    let endpoint =
-        json!({"kind": "stream", "stream": "s", "generation": 5, "startMs": 4, "createdVersion": 1});
+    let endpoint = json!({"kind": "topic", "topic": "s", "generation": 5, "startMs": 4, "createdVersion": 1});
     world.hub.put("routing", json!({"endpoints": {"old": endpoint}}).to_string());
 
     let both = json!({"endpoints": {"old": endpoint, "new": endpoint}}).to_string();
@@ -167,7 +166,7 @@ async fn settings_are_as_taught() {
     assert!(answer.error_text().contains("ipRule: there is no such field"), "{answer:?}");
     assert_eq!(world.hub.settings().access, before);
     let later = json!({"ofALaterRelease": 1}).to_string();
-    assert_eq!(world.owner("PUT", "/hub/settings/limits", &["If-Match: *"], &later).await.status, 204);
+    assert_eq!(world.owner("PUT", "/hub/settings/limits", &["If-Match: *"], &later).await.status, 400);
 }
 
 /// The console builds its forms from the schemas, and then uses their names in paths.
@@ -235,16 +234,38 @@ async fn realtime() {
 }
 
 #[tokio::test]
-async fn an_ignored_field_is_named_in_a_warning() {
+async fn a_request_that_cannot_be_done_as_asked_changes_nothing() {
     let world = World::new();
-    let routing = json!({
-        "routes": [{ "name": "a", "description": "for billing", "endpointNames": ["e"] }],
-        "endpoints": { "e": { "kind": "topic", "topic": "out" } },
-    });
-    let answer = world.owner("PUT", "/hub/settings/routing", &["If-Match: *"], &routing.to_string()).await;
-    let warning = "299 - \"the setting routing ignores unknown fields: routes[0].description\"";
-    assert_eq!((answer.status, answer.header("warning")), (204, Some(warning)), "{answer:?}");
-    let stored = world.owner("GET", "/hub/settings/routing", &[], "").await.json();
-    let answer = world.owner("PUT", "/hub/settings/routing", &["If-Match: *"], &stored.to_string()).await;
+    let routing = |field: &str, text: &str, endpoint: Value| json!({ "routes": [{ "name": "a", field: text, "endpointNames": ["e"] }], "endpoints": { "e": endpoint } });
+    let topic = || json!({ "kind": "topic", "topic": "out" });
+    let oidc = json!({ "issuer": "https://login.test", "clientId": "c", "people": { "policies": { "staff": "absent" } } });
+    for (target, value, expected) in [
+        (
+            "routing",
+            routing("conditon", "a", topic()),
+            "routes[0].conditon: there is no such field: do you mean condition?",
+        ),
+        (
+            "routing",
+            routing("note", "", json!({ "kind": "stream", "stream": "absent" })),
+            "there is no stream",
+        ),
+        (
+            "routing",
+            routing("note", "", json!({ "kind": "webhook", "url": "https://a.test/${b}" })),
+            "aren't expanded",
+        ),
+        ("routing?reports=true", routing("note", "", topic()), "do you mean report?"),
+        ("oidc", oidc, "people.policies.staff: there is no policy"),
+    ] {
+        let before = world.hub.settings();
+        let answer = world
+            .owner("PUT", &format!("/hub/settings/{target}"), &["If-Match: *"], &value.to_string())
+            .await;
+        assert!(answer.status == 400 && answer.error_text().contains(expected), "{answer:?}");
+        assert_eq!(world.hub.settings(), before);
+    }
+    let described = routing("description", "for billing", topic()).to_string();
+    let answer = world.owner("PUT", "/hub/settings/routing", &["If-Match: *"], &described).await;
     assert_eq!((answer.status, answer.header("warning")), (204, None), "{answer:?}");
 }

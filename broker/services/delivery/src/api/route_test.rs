@@ -77,7 +77,9 @@ fn proposed(mut value: Value, settings: &HubSettings, now_ms: u64) -> Result<Rou
     let current = settings.json(&ROUTING);
     ROUTING.parse_texts(&mut value);
     ROUTING.complete(&mut value, &current, &mut String::new);
-    let problems: Vec<String> = ROUTING.problems(&value).iter().take(10).map(ToString::to_string).collect();
+    let problems =
+        [ROUTING.new_problems(&value, &current), settings.missing_targets(&ROUTING, &value)].concat();
+    let problems: Vec<String> = problems.iter().take(10).map(ToString::to_string).collect();
     if !problems.is_empty() {
         return Err(RestError::invalid(problems.join("\n")));
     }
@@ -247,6 +249,12 @@ impl Trial<'_> {
 /// `POST /routing/test`.
 pub(super) async fn on_stored_messages(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
     let question: Question = read_json(&mut request).await?;
+    let lacks_stream =
+        |value: &Value| !delivery.devices.settings().missing_targets(&ROUTING, value).is_empty();
+    if question.routing.as_ref().is_some_and(lacks_stream) {
+        // Another node may have just created the stream.
+        delivery.cluster.latest_settings().await?;
+    }
     let settings = delivery.devices.settings();
     let now_ms = delivery.devices.now_ms();
     let routing = match question.routing {

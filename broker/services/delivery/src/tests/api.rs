@@ -159,6 +159,9 @@ async fn routes_are_tested_on_stored_messages() {
     let wrong = json!({ "routing": routing(json!({ "condition": "$body.t >" })) });
     let (status, error) = world.request(1, "POST", "/routing/test", wrong).await;
     assert!(status == 400 && error.to_string().contains("column"), "{error}");
+    let wrong = json!({ "routing": routing(json!({ "source": "Stream", "stream": "absent" })) });
+    let (status, error) = world.request(1, "POST", "/routing/test", wrong).await;
+    assert!(status == 400 && error.to_string().contains("there is no stream"), "{error}");
     assert!(mock.received().is_empty() && world.groups(0).await.is_empty());
 }
 

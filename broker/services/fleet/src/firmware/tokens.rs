@@ -22,6 +22,7 @@ use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::json_text;
 use fleetline_iothub::names::check_device_id;
 use fleetline_runtime::Service;
+use fleetline_settings::unknown_fields;
 use fleetline_types::PartitionId;
 use fleetline_updates::token;
 use http::StatusCode;
@@ -109,6 +110,10 @@ impl Tokens {
 fn parse(body: &[u8]) -> Result<Vec<SetUpdateToken>, RestError> {
     let body: Value = serde_json::from_slice(json_text(body))
         .map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))?;
+    let mut fields = body.as_object().into_iter().flat_map(|fields| fields.keys());
+    if let Some(name) = fields.find(|name| *name != "tokens" && !unknown_fields::is_comment(name, &[])) {
+        return Err(RestError::invalid(unknown_fields::describe(name, &["tokens"])));
+    }
     let tokens =
         body["tokens"].as_object().filter(|tokens| tokens.len() <= token::IMPORT_MAX).ok_or_else(|| {
             RestError::invalid(format!(

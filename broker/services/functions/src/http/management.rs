@@ -12,7 +12,9 @@ use fleetline_access::audit::Kind;
 use fleetline_access::route::Route;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::reply::{self, empty};
-use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::http::rest::{
+    Endpoint, RestApi, RestError, RestRequest, RestResult, from_json, json_response,
+};
 use fleetline_iothub::model::json_text;
 use futures::StreamExt;
 use http::StatusCode;
@@ -384,6 +386,5 @@ fn added_settings(request: &RestRequest) -> Result<BTreeMap<String, String>, Res
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, RestError> {
-    serde_json::from_slice(body)
-        .map_err(|error| RestError::invalid(format!("the body can't be read: {error}")))
+    from_json(body).map_err(|error| RestError::invalid(format!("the body can't be read: {error}")))
 }

@@ -233,7 +233,6 @@ async fn a_bad_request_is_refused_with_its_cause() {
         ("kind=telemetry,twin", "parameter kind"),
         ("field=", "parameter field"),
         ("continuation=9-3", "parameter continuation"),
-        ("fields=t", "is unknown"),
     ] {
         let response = node.get("a", parameters).await;
         assert!(response.status == 400 && response.text.contains(cause), "{parameters}: {}", response.text);

@@ -3,7 +3,7 @@
 use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::http::mount::Body;
-use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, from_json, json_response};
 use fleetline_hub::stream::HubError;
 use fleetline_hub::viewer::Viewer;
 use fleetline_query::shown;
@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::lists::{ask_all, collect, parse_since, partitions_of, selection_for};
+use super::names;
 use crate::alarm::Alarm;
 use crate::alarm_filter::{Selection, States};
 use crate::calls::{self, ACKNOWLEDGED_MAX, NewAlarm, Remark, Request, call, partition_of_alarm};
@@ -136,6 +137,15 @@ pub(super) async fn acknowledge_all(cluster: &dyn Cluster, mut request: RestRequ
         device.as_deref().unwrap_or("*"),
         rule.as_deref().unwrap_or("*")
     ));
+    if let Some(rule) = &rule {
+        names::check_rule(cluster, &request, rule).await?;
+    }
+    // The existence of another device stays hidden.
+    if let Some(device) = &device
+        && request.principal.may(Action::OperateAlarms, Resource::Device(device))
+    {
+        names::check_devices(cluster, device).await?;
+    }
     let mut partitions = partitions_of(cluster, device.as_deref().filter(|device| !device.ends_with('*')));
     let selection = Box::new(Selection {
         states: state.unwrap_or_default(),
@@ -197,7 +207,7 @@ pub(super) fn name_of(caller: &Principal) -> String {
 /// An empty body is an empty object.
 pub(super) fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RestError> {
     let body: &[u8] = if body.trim_ascii().is_empty() { b"{}" } else { body };
-    serde_json::from_slice(body).map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))
+    from_json(body).map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))
 }
 
 /// A parameter that names a variant of `T`.

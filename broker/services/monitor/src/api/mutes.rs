@@ -16,6 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::alarms::{BODY_BYTES_MAX, name_of, parse_body};
+use super::names;
 use crate::mutes::{self, Mute};
 use crate::topics;
 
@@ -60,13 +61,36 @@ pub(super) async fn create(cluster: &dyn Cluster, mut request: RestRequest) -> R
     if !may(&request.principal, Action::OperateAlarms, &mute) {
         return Err(RestError::unauthorized());
     }
-    let replace = |mutes: &mut Vec<Mute>| {
-        mutes.retain(|other| (&other.device, &other.rule) != (&mute.device, &mute.rule));
-        mutes.push(mute.clone());
-        Ok(())
-    };
-    mutes::change(cluster, replace).await?;
-    Ok(json_response(StatusCode::CREATED, &to_json(&mute)))
+    if let Some(rule) = &mute.rule {
+        names::check_rule(cluster, &request, rule).await?;
+    }
+    if let Some(device) = &mute.device {
+        names::check_devices(cluster, device).await?;
+    }
+    let stored = mutes::change(cluster, |mutes| add(mutes, mute.clone())).await?;
+    Ok(json_response(StatusCode::CREATED, &to_json(&stored)))
+}
+
+/// Adds a mute, and returns it as it is stored. It replaces an earlier mute of the same alarms, unless that has another note.
+fn add(mutes: &mut Vec<Mute>, mut mute: Mute) -> Result<Mute, RestError> {
+    let is_same = |other: &Mute| (&other.device, &other.rule) == (&mute.device, &mute.rule);
+    if let Some(longest) = mutes.iter().filter(|other| is_same(other)).max_by_key(|other| other.until_ms) {
+        if longest.until_ms > mute.until_ms {
+            let text = format!(
+                "these alarms are already muted until {}: to shorten that mute, first end it in the list of mutes, or with \
+                 `fleetline alarm unmute {}`",
+                format_time(longest.until_ms),
+                longest.id
+            );
+            return Err(RestError::new(StatusCode::CONFLICT, text));
+        }
+        if mute.note.is_empty() {
+            mute.note.clone_from(&longest.note);
+        }
+    }
+    mutes.retain(|other| !(is_same(other) && (other.note.is_empty() || other.note == mute.note)));
+    mutes.push(mute.clone());
+    Ok(mute)
 }
 
 /// `DELETE /hub/alarm-mutes/{mute}`.

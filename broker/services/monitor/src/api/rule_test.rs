@@ -11,7 +11,7 @@ use std::time::Duration;
 use fleetline_access::{Action, Resource};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::AskError;
-use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
+use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, from_json, json_response};
 use fleetline_hub::memory_pool::Purpose;
 use fleetline_hub::stream::ReadFrom;
 use fleetline_hub::viewer::Viewer;
@@ -75,8 +75,8 @@ struct Trial<'a> {
 
 pub(super) async fn run(cluster: &dyn Cluster, turns: &Semaphore, mut request: RestRequest) -> RestResult {
     let body = request.read_body(BODY_BYTES_MAX).await?;
-    let question: Question = serde_json::from_slice(&body)
-        .map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))?;
+    let question: Question =
+        from_json(&body).map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))?;
     let rules = parse_rule(question.rule)?;
     let has_decoder = rules.values().any(|rule| rule.decode.is_some());
     if has_decoder && !Viewer::of(&request.principal).sees_secrets() {
@@ -153,7 +153,8 @@ pub(super) async fn run(cluster: &dyn Cluster, turns: &Semaphore, mut request: R
 fn parse_rule(rule: Value) -> Result<BTreeMap<String, AlarmRule>, RestError> {
     let mut rules = Value::Object([(NAME.to_owned(), rule)].into_iter().collect());
     ALARM_RULES.parse_texts(&mut rules);
-    let problems: Vec<String> = ALARM_RULES.problems(&rules).iter().map(ToString::to_string).collect();
+    let problems: Vec<String> =
+        ALARM_RULES.new_problems(&rules, &Value::Null).iter().map(ToString::to_string).collect();
     if !problems.is_empty() {
         return Err(RestError::invalid(problems.join("; ")));
     }

@@ -32,7 +32,8 @@ pub(super) async fn list(cluster: &dyn Cluster) -> RestResult {
 }
 
 pub(super) fn warnings(rule: &AlarmRule, count: Count) -> Vec<String> {
-    let mut warnings = rule.warnings();
+    let mut warnings: Vec<String> = rule.defects().iter().map(ToString::to_string).collect();
+    warnings.extend(rule.warnings());
     if count.evaluated == 0 && count.skipped > 0 {
         warnings.push(
             "when: so far, every message was skipped, because it isn't JSON or has no usable value for the condition"

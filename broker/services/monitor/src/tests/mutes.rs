@@ -95,6 +95,13 @@ async fn an_invalid_or_forbidden_request_changes_nothing() {
             "in the future",
         ),
         ("service", "alarm-mutes", json!({ "deviceId": "a b", "for": "1h" }), 400, "deviceId"),
+        ("service", "alarm-mutes", json!({ "deviceId": "*-7", "for": "1h" }), 400, "only be at the end"),
+        ("service", "alarm-mutes", json!({ "deviceId": "n7", "for": "1h" }), 400, "there is no device n7"),
+        ("service", "alarm-mutes", json!({ "rule": "leek", "for": "1h" }), 400, "no rule and no alarm"),
+        ("service", "alarm-mutes", json!({ "rules": "leak", "for": "1h" }), 400, "do you mean rule?"),
+        ("service", "alarms/ack", json!({ "rule": "leek" }), 400, "no rule and no alarm"),
+        ("service", "alarms/ack", json!({ "deviceId": "*-7" }), 400, "only be at the end"),
+        ("north", "alarm-mutes", json!({ "deviceId": "s7", "for": "1h" }), 401, ""),
         ("north", "alarm-mutes", json!({ "rule": "leak", "for": "1h" }), 401, ""),
         ("north", "alarm-mutes", json!({ "deviceId": "*", "for": "1h" }), 401, ""),
     ] {
@@ -104,6 +111,34 @@ async fn an_invalid_or_forbidden_request_changes_nothing() {
     assert_eq!(world.get("/hub/alarm-mutes").await["mutes"], json!([]));
     let own = json!({ "deviceId": "n1*", "for": "1h" });
     assert_eq!(world.request("north", "POST", "/hub/alarm-mutes", &own).await.0, 201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_mute_neither_shortens_the_first_nor_drops_its_note() {
+    let world = world_with(&["d"]).await;
+    for (duration, note, status, notes) in [
+        ("7d", Some("pump"), 201, &["pump"][..]),
+        ("1h", None, 409, &["pump"][..]),
+        ("8d", None, 201, &["pump"][..]),
+        ("9d", Some("valve"), 201, &["pump", "valve"][..]),
+        ("9d", Some("valve"), 201, &["pump", "valve"][..]),
+    ] {
+        let (found, answer) =
+            world.post("/hub/alarm-mutes", &json!({ "deviceId": "d", "for": duration, "note": note })).await;
+        assert_eq!(found, status, "{duration}: {answer}");
+        pass(1).await;
+        let listed = world.get("/hub/alarm-mutes").await;
+        let found: Vec<&str> =
+            listed["mutes"].as_array().unwrap().iter().filter_map(|mute| mute["note"].as_str()).collect();
+        assert_eq!(found, notes, "{duration}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_name_of_a_manual_alarm_can_be_muted() {
+    let world = world_with(&["d"]).await;
+    assert_eq!(world.post("/hub/alarms", &json!({ "deviceId": "d", "name": "door" })).await.0, 201);
+    assert_eq!(world.post("/hub/alarm-mutes", &json!({ "rule": "door", "for": "1h" })).await.0, 201);
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use fleetline_acl::filter;
 use fleetline_acl::hash::PasswordHash;
+use fleetline_hub::http::rest::from_json;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::model::{IfMatch, format_etag};
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::Method;
+use fleetline_settings::placeholders::has_placeholder;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use tokio::time::sleep;
@@ -93,7 +95,14 @@ fn set<T: Clone>(field: &mut T, value: Option<&T>) {
 impl Change {
     /// Reads the body of a PATCH.
     pub(crate) fn patch(body: &[u8]) -> Result<Change, String> {
-        serde_json::from_slice(body).map_err(|error| error.to_string())
+        let change: Change = from_json(body).map_err(|error| error.to_string())?;
+        let lists = [&change.publish, &change.subscribe, &change.deny_publish, &change.deny_subscribe];
+        if let Some(text) = lists.into_iter().flatten().flatten().find(|text| has_placeholder(text)) {
+            return Err(format!(
+                "{text:?} has a placeholder that isn't expanded: the variables are %u, %c and %{{NAME}}"
+            ));
+        }
+        Ok(change)
     }
 
     /// Like [`Change::patch`], but creates a client that doesn't exist.
@@ -251,6 +260,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_filter_with_a_placeholder_of_another_broker_is_refused() {
+        let error = Change::patch(br#"{"denyPublish": ["a/${username}/#"]}"#).err().unwrap();
+        assert!(error.contains("the variables are %u"), "{error}");
+    }
 
     fn put(before: Option<&Client>, body: &Value) -> Result<Client, String> {
         let change = Change::put(body.to_string().as_bytes())?;

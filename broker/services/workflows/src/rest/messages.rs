@@ -4,7 +4,7 @@
 
 use fleetline_expression::{Value, time};
 use fleetline_hub::http::reply::{self, JSON};
-use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
+use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, from_json};
 use fleetline_values::parse_time_saturating;
 use fleetline_workflow::project::Problem;
 use http::StatusCode;
@@ -111,6 +111,6 @@ pub(super) async fn read_json<T: DeserializeOwned>(
 ) -> Result<T, RestError> {
     let body = request.read_body(bytes_max).await?;
     let text = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
-    serde_json::from_slice(if text.is_empty() { b"{}" } else { text })
+    from_json(if text.is_empty() { b"{}" } else { text })
         .map_err(|error| RestError::invalid(format!("the body is invalid: {error}")))
 }

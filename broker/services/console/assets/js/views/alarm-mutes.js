@@ -48,6 +48,23 @@ export function muteDialog(subject, onChanged) {
 }
 
 /**
+ * Whether a mute holds back the events of a device's new alarms. Without `rule`, a mute of any rule counts.
+ * @param {Mute} mute
+ * @param {{deviceId?: string, rule?: string}} subject
+ * @returns {boolean}
+ */
+export function covers(mute, { deviceId = "", rule }) {
+  const pattern = mute.deviceId;
+  const isOfSameKind = pattern?.startsWith("mqtt/") === deviceId.startsWith("mqtt/");
+  const hasDevice = !pattern || (pattern.endsWith("*") ? isOfSameKind && deviceId.startsWith(pattern.slice(0, -1)) : pattern === deviceId);
+  return hasDevice && (!mute.rule || !rule || mute.rule === rule);
+}
+
+/** @type {(mute: Mute) => HTMLElement} */
+export const muteNote = (mute) => h("p", { class: "note" },
+  `New alarms${mute.rule ? ` of ${mute.rule}` : ""} are muted until ${date(Date.parse(mute.until))}`, mute.by && ` by ${mute.by}`, mute.note && `: ${mute.note}`);
+
+/**
  * The list of mutes.
  * @param {() => {deviceId?: string, rule?: string}} subject What a new mute proposes.
  * @param {() => unknown} onChanged

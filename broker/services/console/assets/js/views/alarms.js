@@ -7,7 +7,7 @@ import * as hub from "../hub.js";
 import * as router from "../router.js";
 import * as store from "../store.js";
 import { badge, button, labeled, loadInto, note, plural, select, textInput } from "../widgets.js";
-import { muteDialog, mutesPanel } from "./alarm-mutes.js";
+import { covers, muteDialog, muteNote, mutesPanel } from "./alarm-mutes.js";
 
 /** @typedef {Record<string, any>} Alarm As `GET /hub/alarms` returns it. */
 
@@ -98,8 +98,9 @@ function changeButton(alarm, action, onChanged) {
 /**
  * @param {Alarm[]} alarms
  * @param {(() => unknown) | false} onChanged False offers no actions.
+ * @param {import("./alarm-mutes.js").Mute[]} [mutes]
  */
-export const alarmCards = (alarms, onChanged) =>
+export const alarmCards = (alarms, onChanged, mutes = []) =>
   h("ul", { class: "alarm-cards" }, alarms.map((alarm) => h("li", { class: `alarm-card ${alarm.state} ${alarm.severity}` },
     h("div", null,
       h("p", { class: "title" }, h("a", { class: "name-link", href: subjectAddress(alarm) }, alarm.topic ?? alarm.deviceId), alarm.topic && h("span", { class: "faint" }, "MQTT topic"),
@@ -110,6 +111,7 @@ export const alarmCards = (alarms, onChanged) =>
       step("Raised", alarm.raisedAt, alarm.raisedBy),
       step("Acknowledged", alarm.acknowledgedAt, alarm.acknowledgedBy, alarm.acknowledgeNote),
       step("Cleared", alarm.clearedAt, alarm.clearedBy, alarm.clearNote ?? CLEAR_REASONS[alarm.clearReason]),
+      !alarm.clearedAt && mutes.filter((mute) => covers(mute, alarm)).map(muteNote),
       alarm.failedNotifications?.map(failedNotification)),
     onChanged && h("div", { class: "buttons" }, !alarm.acknowledgedAt && changeButton(alarm, "Acknowledge", onChanged), !alarm.clearedAt && changeButton(alarm, "Clear", onChanged),
       !alarm.clearedAt && !alarm.isMuted && h("button", { type: "button", "data-key": `mute ${alarm.id}`, onclick: () => muteDialog(alarm, onChanged) }, "Mute")))));
@@ -117,7 +119,7 @@ export const alarmCards = (alarms, onChanged) =>
 /**
  * A live list, a page at a time.
  * @param {() => Record<string, string | number>} filter
- * @param {() => import("../widgets.js").Content} ifEmpty
+ * @param {(mutes: import("./alarm-mutes.js").Mute[]) => import("../widgets.js").Content} ifEmpty
  * @param {object} [listeners]
  * @param {() => unknown} [listeners.onChanged] Is called after an action, instead of refreshing the list.
  * @param {(alarms: Alarm[]) => void} [listeners.onFirstPage]
@@ -133,15 +135,17 @@ function alarmList(filter, ifEmpty, { onChanged, onFirstPage } = {}) {
   };
   const request = async () => {
     const parameters = Object.fromEntries(Object.entries(filter()).filter(([, value]) => value !== ""));
-    return { page: cursors.length, parameters, ...(await hub.call("GET", hub.withQuery("hub/alarms", { ...parameters, after: cursors.at(-1) }))) };
+    const page = cursors.length, path = hub.withQuery("hub/alarms", { ...parameters, after: cursors.at(-1) });
+    const [alarms, { mutes }] = await Promise.all([hub.call("GET", path), hub.call("GET", "hub/alarm-mutes")]);
+    return { page, parameters, mutes, ...alarms };
   };
   const loader = loadInto(element, request, (answer) => {
-    const { alarms, total, next, page } = answer;
+    const { alarms, total, next, page, mutes } = answer;
     if (page === 0) onFirstPage?.(alarms);
-    if (total === 0 && page === 0) return missingNotice(answer) || ifEmpty();
+    if (total === 0 && page === 0) return missingNotice(answer) || ifEmpty(mutes);
     return [
       missingNotice(answer),
-      alarmCards(alarms, store.session.may.operateAlarms && (onChanged ?? (() => loader.refresh()))),
+      alarmCards(alarms, store.session.may.operateAlarms && (onChanged ?? (() => loader.refresh())), mutes),
       h("div", { class: "list-foot" }, alarms.length < total && `${count(alarms.length)} of `, plural(total, "alarm"), h("span", { class: "spring" }),
         page > 0 && button("Newer", () => turnTo(cursors.slice(0, page - 1))), next && button("Older", () => turnTo([...cursors.slice(0, page), next]))),
     ];
@@ -159,7 +163,8 @@ export const rulesLink = () =>
  * @returns {{element: HTMLElement, leave: () => void}}
  */
 export function deviceAlarms(id) {
-  const list = alarmList(() => ({ deviceId: id, limit: DEVICE_PAGE_ALARMS }), () => note("No alarm needs attention."));
+  const list = alarmList(() => ({ deviceId: id, limit: DEVICE_PAGE_ALARMS }), (mutes) =>
+    [note("No alarm needs attention."), mutes.filter((mute) => covers(mute, { deviceId: id })).map(muteNote)]);
   const all = h("a", { class: "header-link", href: `#/alarms?state=all&deviceId=${encodeURIComponent(id)}` }, "All its alarms");
   const mute = store.session.may.operateAlarms && button("Mute device", () => muteDialog({ deviceId: id }, list.refresh), "quiet");
   return { element: panel("Alarms", [mute, all], list.element), leave: list.leave };

@@ -15,7 +15,7 @@ const OUTCOME_COLORS = { done: "good", refused: "bad", failed: "warn", unknown: 
 const COLUMNS = [["Time", "nowrap"], ["Caller", "wraps"], ["Action", "nowrap"], ["Object", "wraps audit-object"], ["Outcome"], ["Address", "only-wide note"], ["Node", "only-wide num"]];
 
 /** @typedef {{time: string, caller: string, address: string, action: string, object: string, outcome: string, node?: number, details?: string[]}} Entry */
-/** @typedef {{entries: Entry[], missing: number[], replicaError?: string, warning?: string, next?: string}} Page */
+/** @typedef {{entries: Entry[], missing: number[], replicaError?: string, next?: string}} Page */
 
 /** @param {string[]} details */
 function detailList(details = []) {
@@ -36,10 +36,9 @@ function row(entry) {
  * @param {Page} page
  * @returns {string[]}
  */
-const gaps = ({ missing, replicaError, warning }) => [
+const gaps = ({ missing, replicaError }) => [
   ...missing.map((node) => `The entries of node ${node} are missing unless they were replicated, because it didn't answer.`),
   replicaError && `The replicated entries of lost and former nodes can't be read: ${replicaError}`,
-  warning && capitalized(warning),
 ].filter(Boolean);
 
 /**
