@@ -36,6 +36,7 @@ use fleetline_provisioning::Provisioning;
 use fleetline_raft_driver::Driver;
 use fleetline_realtime::{Realtime, RealtimeOptions};
 use fleetline_realtime_protocol::connection_string::ConnectionString;
+use fleetline_runtime::discards::DiscardCheck;
 use fleetline_runtime::holds::{HoldWatch, Holds};
 use fleetline_runtime::losses::LossReport;
 use fleetline_runtime::{Service, Services};
@@ -66,6 +67,7 @@ pub(crate) struct NodeServices {
     topics: Arc<Topics>,
     provisioning: Arc<Provisioning>,
     holds: Holds,
+    discards: DiscardCheck,
 }
 
 /// The inputs of the services.
@@ -153,7 +155,6 @@ impl NodeServices {
         all.add(provisioning.clone());
         all.add(fleetline_runtime::audit::AuditReplication::new(cluster.clone()));
         all.add(fleetline_http_frontend::NodeQueries::new(cluster.clone()));
-        all.add(fleetline_http_frontend::StreamsApi::new(cluster.clone()));
         all.add(fleetline_http_frontend::ConsumerGroupsApi::new(cluster.clone()));
         all.add(fleetline_runtime::consumer_groups::GroupExpiry::new(cluster.clone()));
         all.add(fleetline_kafka_frontend::KafkaGroupStatus::new(parts.kafka));
@@ -173,6 +174,8 @@ impl NodeServices {
         delivery.services().into_iter().for_each(|service| all.add(service));
         all.add(workflows);
         readers.extend(all.readers());
+        let discards = DiscardCheck::new(cluster.clone(), readers.clone());
+        all.add(fleetline_http_frontend::StreamsApi::new(cluster.clone(), discards.clone()));
         let (holds, hosting, control) = (Holds::new(readers), parts.hosting, parts.control);
         all.add(HoldWatch::new(cluster.clone(), holds.clone(), move || {
             let RetentionSettings { streams, hub, level } = RetentionSettings::applied(&control);
@@ -187,13 +190,18 @@ impl NodeServices {
         }
         let mut resources = all.resources();
         resources.extend(functions.clone().into_iter().flat_map(Service::resources));
-        all.add(fleetline_http_frontend::HubFileApi::new(cluster.clone(), resources, hub_file));
+        all.add(fleetline_http_frontend::HubFileApi::new(
+            cluster.clone(),
+            resources,
+            discards.clone(),
+            hub_file,
+        ));
         let before_functions = all.clone();
         // Function apps come last, because their routes can claim any path.
         if let Some(functions) = &functions {
             all.add(functions.clone());
         }
-        NodeServices { all, before_functions, functions, topics, provisioning, holds }
+        NodeServices { all, before_functions, functions, topics, provisioning, holds, discards }
     }
 
     /// The HTTP routes of all services, in order of precedence.
@@ -224,6 +232,11 @@ impl NodeServices {
     /// The readers of all services, for retention.
     pub(crate) fn holds(&self) -> Holds {
         self.holds.clone()
+    }
+
+    /// Measures the data that a change of a setting would discard.
+    pub(crate) fn discards(&self) -> DiscardCheck {
+        self.discards.clone()
     }
 
     /// Registers the devices that the front ends receive.

@@ -223,7 +223,11 @@ impl ConsumerGroups {
         Ok(offsets_json(&self.move_to(group, partitions, from).await?))
     }
 
-    fn read_reset(&self, request: &[u8]) -> Result<(Vec<PartitionId>, ReadFrom), ChangeError> {
+    /// The partitions and the target of a request for [`ConsumerGroups::reset`].
+    ///
+    /// # Errors
+    /// The request is invalid.
+    pub fn read_reset(&self, request: &[u8]) -> Result<(Vec<PartitionId>, ReadFrom), ChangeError> {
         let Reset { to, partition } =
             from_json(request).map_err(|error| invalid(format!("invalid request body: {error}")))?;
         let mut partitions = self.partitions();

@@ -10,6 +10,7 @@
 //! | [`commit`] | store the changes that records cause in the same log entry as the follower's checkpoint |
 //! | [`readers`] | declare the hub's own readers, whose [`holds`] make retention by time wait |
 //! | [`losses`] | store the records that such a reader has missed, until an operator acknowledges them |
+//! | [`discards`] | refuse a change that would discard data, unless its request confirms that |
 //! | [`lag`] | measure how far a reader is behind |
 //! | [`documents`] | keep small replicated values, with compare-and-set |
 //! | [`consumer_groups`] | list, reset and delete the consumer groups of applications |
@@ -40,6 +41,7 @@ pub mod codec;
 pub mod commit;
 pub mod consumer_groups;
 pub mod cursor;
+pub mod discards;
 pub mod documents;
 pub mod follower;
 pub mod health;

@@ -9,8 +9,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fleetline_hub::stream::HubError;
 use fleetline_types::{Offset, PartitionId};
+use serde_json::Value;
 
 use crate::cursor::Start;
+use crate::discards::{Amount, Discards};
 
 /// A feature that reads partitions on behalf of the hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,6 +107,27 @@ impl Reader {
     }
 }
 
+/// The replacement of a hub setting's value.
+#[derive(Clone, Copy)]
+pub struct SettingChange<'a> {
+    /// The setting's stored name.
+    pub name: &'a str,
+    /// Its current value.
+    pub before: &'a Value,
+    /// Its new value.
+    pub after: &'a Value,
+}
+
+impl<'a> SettingChange<'a> {
+    /// The entries that the change removes from the object at this JSON pointer. A renamed entry counts as removed.
+    pub fn removed(self, pointer: &str) -> Vec<(&'a str, &'a Value)> {
+        let kept = self.after.pointer(pointer);
+        let entries = self.before.pointer(pointer).and_then(Value::as_object).into_iter().flatten();
+        let removed = entries.filter(|(name, _)| kept.and_then(|kept| kept.get(name.as_str())).is_none());
+        removed.map(|(name, value)| (name.as_str(), value)).collect()
+    }
+}
+
 /// The readers of one kind. A service returns them from [`Service::readers`](crate::Service::readers).
 #[async_trait]
 pub trait Readers: Send + Sync + 'static {
@@ -117,4 +140,17 @@ pub trait Readers: Send + Sync + 'static {
     /// # Errors
     /// The readers aren't known now. No record of the partition expires meanwhile.
     async fn of_partition(&self, partition: PartitionId) -> Result<Vec<Reader>, HubError>;
+
+    /// The waiting messages and dead letters that these readers would lose by a change of any hub setting.
+    async fn discarded_by(&self, _change: SettingChange<'_>) -> Discards {
+        Discards::default()
+    }
+
+    /// The messages that their service stores in a partition apart from its log, such as dead letters.
+    ///
+    /// # Errors
+    /// The partition doesn't answer.
+    async fn parked_in(&self, _partition: PartitionId) -> Result<Amount, HubError> {
+        Ok(Amount::default())
+    }
 }

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::discards::{Consent, Discards};
 use crate::documents;
 
 /// The result of an operation on a resource.
@@ -61,6 +62,11 @@ pub trait Resources: Send + Sync + 'static {
 
     /// Creates or changes a resource.
     async fn write(&self, entry: Entry<'_>) -> ResourceResult<()>;
+
+    /// The data that deleting a resource would discard. [`Resources::check`] notes that of a change in the plan.
+    async fn discards_of_deletion(&self, _name: &str) -> ResourceResult<Discards> {
+        Ok(Discards::default())
+    }
 
     /// Deletes a resource.
     async fn delete(&self, name: &str, current: &Stored) -> ResourceResult<()>;
@@ -195,6 +201,8 @@ pub fn parse<T: DeserializeOwned>(place: &str, value: &Value) -> ResourceResult<
 pub struct Plan {
     /// The caller that applies the file.
     pub principal: Principal,
+    /// Whether the request may discard data. With consent, no check measures any.
+    pub consent: Consent,
     /// The hub settings as they will be afterwards.
     pub settings: Arc<HubSettings>,
     /// The entries of each section that is no hub setting. They are JSON text, which needs far less memory than parsed values.
@@ -208,7 +216,22 @@ pub struct Plan {
 /// Stands for a section in [`Plan::offers`]. Its entries hold warnings.
 const WARNINGS: &str = "$warnings";
 
+/// Stands for a section in [`Plan::offers`]. Its entries hold the phrases of [`Discards`].
+const DISCARDS: &str = "$discards";
+
 impl Plan {
+    /// Sets the data that the change of an entry would discard.
+    pub fn note_discards(&self, section: &Setting, name: &str, discards: Discards) {
+        self.offers.lock().insert((DISCARDS, format!("{}.{name}", section.name)), discards.0);
+    }
+
+    /// The data that the changes of all checked entries would discard.
+    pub fn discards(&self) -> Discards {
+        let offers = self.offers.lock();
+        let entries = offers.iter().filter(|((section, _), _)| *section == DISCARDS);
+        entries.map(|(_, phrases)| Discards(phrases.clone())).collect()
+    }
+
     /// Sets the warnings about an entry, for the caller that applies the file.
     pub fn warn(&self, section: &Setting, name: &str, warnings: Vec<String>) {
         self.offers.lock().insert((WARNINGS, format!("{}.{name}", section.name)), warnings);

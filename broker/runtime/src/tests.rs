@@ -3,6 +3,7 @@
 mod audit;
 mod commit;
 mod consumer_groups;
+mod discards;
 mod documents;
 mod example;
 mod follower;

@@ -8,6 +8,7 @@
 //! 2. A restarted node keeps running if the hub rejects the file, because the cluster needs its replicas.
 //! 3. Nothing is pruned. A node that restarts with an older file would delete what a newer file has created.
 //! 4. A start writes only the values that the file has changed, so it undoes no revocation. Health names the other differences.
+//! 5. A file that would discard data isn't applied. The node becomes ready with the hub as it is, and health names the amount.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -101,13 +102,20 @@ impl Startup {
             None => LoadedFile::read(&self.path).await?,
         };
         let is_recorded = api.records_digests();
-        file.apply(&mut connect(api)?, &self.options().at_start(), |report, warnings| {
+        let (mut rest, options) = (connect(api)?, self.options().at_start());
+        let applied = file.apply(&mut rest, &options, |report, warnings| {
             for warning in warnings {
                 tracing::warn!("hub file: {warning}");
             }
             tracing::info!(file = %self.path.display(), "hub file: {}", summary(report, false));
-        })
-        .await?;
+        });
+        let applied = applied.await;
+        match &applied {
+            Ok(()) => api.report_hub_file(Vec::new()),
+            Err(ApplyError::Unconfirmed(refusal)) => api.report_hub_file(vec![self.unconfirmed(refusal)]),
+            Err(_) => {}
+        }
+        applied?;
         // The file may have replaced the key of the first connection.
         match self.report(api, &mut file).await {
             Ok(differences) if differences.is_empty() => {}
@@ -120,6 +128,13 @@ impl Startup {
         file.wait_for_keys(&self.data.join("client"), |policy, key| api.has_key(policy, key)).await;
         self.unrecorded = (!is_recorded).then_some(file);
         Ok(())
+    }
+
+    fn unconfirmed(&self, refusal: &CliError) -> Finding {
+        let subject = self.path.display().to_string();
+        let what = format!("the hub file is not applied, because {refusal}");
+        let todo = format!("edit the file, or confirm the change with `fleetline apply {subject} --yes`");
+        Finding { subject, ..Finding::new("hub-file-unconfirmed", HealthState::Degraded, what, todo) }
     }
 
     fn options(&self) -> ApplyOptions {
@@ -143,7 +158,7 @@ impl Startup {
             }
             match self.check_again(api).await {
                 Ok(()) => {}
-                Err(ApplyError::Rejected(error)) => {
+                Err(ApplyError::Rejected(error) | ApplyError::Unconfirmed(error)) => {
                     tracing::warn!("the edited hub file would be rejected: {error}")
                 }
                 Err(ApplyError::Transient(error)) => {
@@ -232,6 +247,11 @@ async fn retry(
                 last_answer = Instant::now();
                 pause = pause.max(Duration::from_secs(2));
             }
+            ApplyError::Unconfirmed(error) => {
+                tracing::error!("the hub file is not applied, and will be read again: {error}");
+                release();
+                pause = pause.max(Duration::from_secs(2));
+            }
             ApplyError::Transient(error) if last_answer.elapsed() < UNAVAILABLE_MAX => {
                 tracing::info!("the hub file is not applied yet, and will be retried: {error}");
             }
@@ -272,6 +292,9 @@ mod tests {
     async fn only_a_restart_with_an_unavailable_hub_is_ready_early() {
         assert_eq!(ready_after(true, ApplyError::Rejected).await, None);
         assert_eq!(ready_after(false, ApplyError::Rejected).await, Some(21));
+        for is_first_start in [true, false] {
+            assert_eq!(ready_after(is_first_start, ApplyError::Unconfirmed).await, Some(1));
+        }
         assert_eq!(ready_after(true, ApplyError::Transient).await, Some(21));
         assert_eq!(ready_after(false, ApplyError::Transient).await, Some(11));
     }

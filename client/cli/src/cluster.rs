@@ -34,6 +34,7 @@ use self::recover::RecoverPartitionsArgs;
 use self::replicas::ReplicasArgs;
 use self::shrink::ShrinkArgs;
 use self::status_summary::{Verdict, after_elections, observe};
+use crate::confirmation::Confirm;
 use crate::output::Format;
 use crate::time::{show_bytes, show_duration};
 use crate::{CliError, ContextArgs};
@@ -184,17 +185,17 @@ pub enum ClusterCommand {
     /// Shows or sets the retention time and size of each partition's log.
     ///
     /// Example: `fleetline cluster retention 7d 50GiB`. Records beyond either limit are deleted within a minute.
-    /// The command warns before it lowers a limit. At a terminal, it asks before it lowers the time to less than an hour.
+    /// If the hub has such records, it names their amount, and the command asks first.
     Retention {
         /// How long records are kept.
-        #[arg(value_parser = parse_duration, value_name = "TIME", requires = "bytes")]
+        #[arg(value_parser = parse_duration, value_name = "TIME")]
         time: Option<Duration>,
         /// The size to keep per partition, for example 50GiB. With `auto`, the size follows the disks, as in a new hub.
+        /// Without it, the size stays unchanged.
         #[arg(value_parser = retention_size, value_name = "SIZE")]
         bytes: Option<u64>,
-        /// Don't ask before a limit is lowered.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Shows or limits the bandwidth that each node uses to send replicas to other nodes.
     ///
@@ -398,13 +399,19 @@ async fn execute(
             admin.change(ClusterChange::Drain { node, fewer_replicas }).await?;
             say!("node {label} is being drained; `fleetline cluster status` shows the progress");
         }
-        ClusterCommand::Retention { time: Some(time), bytes: Some(bytes), yes } => {
+        ClusterCommand::Retention { time: Some(time), bytes, confirm } => {
             let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-            let current = admin.metadata().await?.retention;
-            // The size that follows the disks is not known beforehand.
-            let compared = if bytes == SIZE_OF_DISKS { current.map_or(0, |(_, bytes)| bytes) } else { bytes };
-            crate::retention::confirm_for_hub(current, (time_ms, compared), yes)?;
-            admin.change(ClusterChange::Retention { time_ms, bytes }).await?;
+            let change =
+                |is_confirmed| admin.change(ClusterChange::Retention { time_ms, bytes, is_confirmed });
+            if let Err(error) = change(confirm.yes).await {
+                let text = error.to_string();
+                crate::confirmation::ask(fleetline_types::confirmation::refusal_in(&text).ok_or(error)?)?;
+                change(true).await?;
+            }
+            let bytes = match bytes {
+                Some(bytes) => bytes,
+                None => admin.metadata().await?.retention.map_or(SIZE_OF_DISKS, |(_, bytes)| bytes),
+            };
             print_retention(time_ms, bytes, format);
         }
         ClusterCommand::Retention { .. } => match admin.metadata().await?.retention {

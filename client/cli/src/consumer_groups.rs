@@ -140,7 +140,7 @@ pub(crate) async fn move_checkpoints(
     Ok(format.text_or_json(&table, &moved))
 }
 
-pub(crate) fn confirm(yes: bool, effect: &str) -> Result<(), CliError> {
+fn confirm(yes: bool, effect: &str) -> Result<(), CliError> {
     if yes {
         return Ok(());
     }

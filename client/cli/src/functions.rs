@@ -28,6 +28,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use crate::confirmation::Confirm;
 use crate::hub::HubArgs;
 use crate::output::Format;
 use crate::rest::{Call, Rest};
@@ -116,18 +117,24 @@ An archive is stored with all its files, so leave secrets out of it.")]
         app: String,
         /// The version number, as listed by `status`.
         version: Option<u64>,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Replaces an app's workers on all nodes, for example after an outage has broken its database connections.
     Restart {
         /// The app.
         #[arg(value_parser = app_name)]
         app: String,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Removes an app with all its versions, settings, keys and state.
     Delete {
         /// The app.
         #[arg(value_parser = app_name)]
         app: String,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Prints an app's settings, or sets them with NAME=VALUE. Functions see them as environment variables.
     #[command(after_help = "Examples:
@@ -211,6 +218,8 @@ struct DeployArgs {
     /// packages in the directory. Needs pip or npm on this machine.
     #[arg(long)]
     install: bool,
+    #[command(flatten)]
+    confirm: Confirm,
 }
 
 /// Which lines to show.
@@ -245,6 +254,8 @@ struct SettingsArgs {
     /// Also print the values that look like credentials.
     #[arg(long, conflicts_with_all = ["set", "remove"])]
     secrets: bool,
+    #[command(flatten)]
+    confirm: Confirm,
 }
 
 /// The arguments of `functions keys`.
@@ -364,7 +375,9 @@ async fn execute(
         FunctionsCommand::New(args) => out(new::create(&args)?),
         FunctionsCommand::Invoke(args) => out(invoke::invoke(rest, args, format).await?),
         FunctionsCommand::MoveCheckpoint(args) => out(checkpoint::run(rest, args, format).await?),
-        FunctionsCommand::Deploy(args) => return deploy_and_show(rest, args, format, out).await,
+        FunctionsCommand::Deploy(args) => {
+            return deploy_and_show(rest.confirm(args.confirm), args, format, out).await;
+        }
         FunctionsCommand::List { json } => {
             let answer = get(rest, &[]).await?;
             match (json, show::list(&answer)) {
@@ -377,7 +390,8 @@ async fn execute(
         }
         FunctionsCommand::Status { app, json } => return status(rest, app, json, out).await,
         FunctionsCommand::Logs(args) => return logs(rest, &args, format, out).await,
-        FunctionsCommand::Rollback { app, version } => {
+        FunctionsCommand::Rollback { app, version, confirm } => {
+            rest.confirm(confirm);
             let body = version.map_or_else(|| json!({}), |version| json!({ "version": version }));
             let call = Call::new(Method::POST, &place(&[&app, "rollback"])).json(&body).hub_waits(DEPLOY_MAX);
             let answer = rest.call(call).await?.json()?;
@@ -385,18 +399,22 @@ async fn execute(
             let line = format!("{app} is at version {}", answer["version"]);
             out(format.text_or_json(&line, &json!({ "app": app, "version": answer["version"] })));
         }
-        FunctionsCommand::Restart { app } => {
+        FunctionsCommand::Restart { app, confirm } => {
+            rest.confirm(confirm);
             let call = Call::new(Method::POST, &["hub", "functions", &app, "restart"]).hub_waits(DEPLOY_MAX);
             let answer = rest.call(call).await?.json()?;
             print_warnings(&answer);
             let line = format!("{app} restarts with version {}", answer["version"]);
             out(format.text_or_json(&line, &json!({ "app": app, "version": answer["version"] })));
         }
-        FunctionsCommand::Delete { app } => {
+        FunctionsCommand::Delete { app, confirm } => {
+            rest.confirm(confirm);
             rest.call(Call::new(Method::DELETE, &place(&[&app])).hub_waits(DEPLOY_MAX)).await?;
             out(format!("{app} is removed"));
         }
-        FunctionsCommand::Settings(args) => return settings::run(rest, &args, format, out).await,
+        FunctionsCommand::Settings(args) => {
+            return settings::run(rest.confirm(args.confirm), &args, format, out).await;
+        }
         FunctionsCommand::Keys(args) => return keys(rest, &args, format, out).await,
         FunctionsCommand::Enable(of) => out(turn(rest, &of, "enable").await?),
         FunctionsCommand::Disable(of) => out(turn(rest, &of, "disable").await?),
@@ -588,6 +606,7 @@ async fn deploy_folder_and_show(
     out: &mut impl FnMut(String),
 ) -> Result<(), CliError> {
     let bar = spinner();
+    rest.spinner = Some(bar.clone());
     let deployed = deploy(rest, app, folder, args.force, &args.setting, |line| bar.set_message(line)).await;
     bar.finish_and_clear();
     let deployed = deployed?;

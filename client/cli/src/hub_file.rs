@@ -17,11 +17,12 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use fleetline_hubfile::{describe_change, entry_path, summary};
 use fleetline_settings::hub_file::Report;
-use serde_json::{Value, json};
+use serde_json::json;
 
 pub use self::apply::{ApplyError, ApplyOptions, LoadedFile};
 use self::export::ExportHubArgs;
 use self::unlisted::KnownEntries;
+use crate::confirmation::Confirm;
 use crate::hub::HubArgs;
 use crate::rest::Rest;
 use crate::{CliError, ContextArgs};
@@ -93,6 +94,8 @@ pub struct ApplyArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
     hub: HubArgs,
 }
 
@@ -124,12 +127,7 @@ impl ApplyArgs {
         }
         let hub = self.hub.find(context).map_err(|error| file.check().err().unwrap_or(error))?;
         let mut rest = Rest::new(hub);
-        if let Some(streams) = file.sections.get("streams").and_then(Value::as_object)
-            && file.check().is_ok()
-        {
-            // Scripts apply hub files, so this only warns.
-            crate::retention::confirm_for_streams(&mut rest, streams, true).await?;
-        }
+        rest.confirm(self.confirm);
         let options = ApplyOptions {
             dry_run: self.dry_run,
             prune: self.prune,
@@ -181,6 +179,9 @@ impl ApplyArgs {
                 "? {} is no longer in the file; --prune deletes it",
                 entry_path(&[&kept.section, &kept.name])
             );
+        }
+        for discarded in &report.discards {
+            say!("! discards {}", fleetline_saved::escape::line(discarded));
         }
         say!("{}", summary(report, self.dry_run));
     }

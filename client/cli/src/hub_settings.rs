@@ -21,7 +21,7 @@ use fleetline_saved::escape;
 use fleetline_settings::definitions::app_sign_in::{APP_SIGN_IN, unknown_app_warning};
 use fleetline_settings::definitions::authorities::{AUTHORITIES, INACTIVE};
 use fleetline_settings::definitions::oidc::OIDC;
-use fleetline_settings::definitions::routing::{BUILT_IN, ROUTING};
+use fleetline_settings::definitions::routing::ROUTING;
 use fleetline_settings::hub_file::{ChangeAction, difference};
 use fleetline_settings::{Form, SETTINGS, Setting, find};
 use http::Method;
@@ -29,6 +29,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
 use self::channel::Channel;
+use crate::confirmation::Confirm;
 use crate::hub::HubArgs;
 use crate::output::Format;
 use crate::permissions::{self, PermissionsArgs};
@@ -144,6 +145,8 @@ pub struct SetArgs {
     /// Remove this part. Can be repeated.
     #[arg(long, value_name = "PART")]
     remove: Vec<String>,
+    #[command(flatten)]
+    confirm: Confirm,
 }
 
 fn setting() -> impl TypedValueParser<Value = &'static Setting> {
@@ -216,7 +219,7 @@ async fn execute(
         Settings(HubSettingsCommand::Show(args)) => {
             out(show(Channel::open(rest, args.name).await?.1, &args, format)?)
         }
-        Settings(HubSettingsCommand::Set(args)) => out(set(rest, &args).await?),
+        Settings(HubSettingsCommand::Set(args)) => out(set(rest.confirm(args.confirm), &args).await?),
     }
     Ok(())
 }
@@ -300,7 +303,7 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
         }
         return Ok(format!("{} already has this value, at version {version}", setting.documented_name()));
     }
-    let mut warnings = Vec::from_iter(deleted_endpoints_warning(setting, &stored, &value));
+    let mut warnings = Vec::new();
     let changes = difference(setting, &stored, &setting.to_stored(value.clone(), &stored));
     let effects = channel.store(rest, setting, &Stored { value, version }).await?;
     for change in &changes {
@@ -322,15 +325,6 @@ async fn set(rest: &mut Rest, args: &SetArgs) -> Result<String, CliError> {
         );
     }
     Ok(format!("{} is changed, to version {}", setting.documented_name(), version + 1))
-}
-
-/// Names the endpoints that a new value of `routing` omits. The hub itself adds and removes the built-in endpoint.
-fn deleted_endpoints_warning(setting: &Setting, stored: &Value, value: &Value) -> Option<String> {
-    let endpoints = stored["endpoints"].as_object().filter(|_| setting.name == ROUTING.name)?;
-    let is_deleted = |name: &&str| *name != BUILT_IN && value["endpoints"][*name].is_null();
-    let names = endpoints.keys().map(String::as_str).filter(is_deleted).collect::<Vec<_>>().join(", ");
-    (!names.is_empty())
-        .then(|| format!("these endpoints were deleted with their backlogs and dead letters: {names}"))
 }
 
 /// Replaces `stored` with `value`, unless they are equal or the setting has changed meanwhile.

@@ -6,15 +6,16 @@ use clap::{Args, Subcommand};
 use fleetline_values::{parse_duration, parse_size};
 use http::Method;
 use http::header::IF_NONE_MATCH;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use crate::confirmation::Confirm;
 use crate::consumer_groups::GroupCommand;
 use crate::hub::HubArgs;
 use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::stream::{self, StreamCommand};
 use crate::table::{cell, facts, items, table, table_of};
-use crate::{CliError, ContextArgs, preview, time};
+use crate::{CliError, ContextArgs, time};
 
 /// The hub waits this long for the leaders of a new stream.
 const CREATE_TIME: Duration = Duration::from_secs(10);
@@ -86,9 +87,8 @@ enum Manage {
         name: String,
         #[command(flatten)]
         retention: Retention,
-        /// Don't ask before the time is lowered to less than an hour.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         hub: HubArgs,
     },
@@ -98,9 +98,8 @@ enum Manage {
     Delete {
         /// The stream's name.
         name: String,
-        /// Don't ask.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         hub: HubArgs,
     },
@@ -188,23 +187,17 @@ impl Manage {
                 let stream = rest.call(call(Method::GET, &name)).await?.json()?;
                 Ok(if json { format!("{stream:#}") } else { details(&stream) })
             }
-            Manage::Update { name, retention, yes, .. } => {
+            Manage::Update { name, retention, confirm, .. } => {
                 let body = retention.to_json();
                 if body == json!({}) {
                     return Err(CliError::Usage("give --retention or --retention-bytes".to_owned()));
                 }
-                let changes = Map::from_iter([(name.clone(), body.clone())]);
-                crate::retention::confirm_for_streams(rest, &changes, yes).await?;
-                let stream = rest.call(call(Method::PATCH, &name).json(&body)).await?.json()?;
+                let stream =
+                    rest.confirm(confirm).call(call(Method::PATCH, &name).json(&body)).await?.json()?;
                 Ok(format!("{name} now has the retention {}", describe_retention(&stream)))
             }
-            Manage::Delete { name, yes, .. } => {
-                if !yes {
-                    let stream = rest.call(call(Method::GET, &name)).await?.json()?;
-                    progress!("{}\n\nAll records of this stream will be deleted.", details(&stream));
-                    preview::ask()?;
-                }
-                rest.call(call(Method::DELETE, &name)).await?;
+            Manage::Delete { name, confirm, .. } => {
+                rest.confirm(confirm).call(call(Method::DELETE, &name)).await?;
                 Ok(format!("deleted the stream {name}"))
             }
         }

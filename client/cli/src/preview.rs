@@ -56,7 +56,7 @@ pub(crate) fn ask_at_terminal() -> Result<(), CliError> {
 }
 
 /// Whether all standard streams are terminals.
-pub(crate) fn is_at_terminal() -> bool {
+fn is_at_terminal() -> bool {
     std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && std::io::stderr().is_terminal()
 }
 

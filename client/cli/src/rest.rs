@@ -1,7 +1,8 @@
 //! Requests to the hub's REST interface, through `fleetline_client::rest`.
 //!
 //! The types here give that module the command-line tool's errors, and wait for a node that is starting on this machine.
-//! No request is sent twice: a change whose response is lost fails with [`CliError::Unknown`].
+//! A change whose response is lost fails with [`CliError::Unknown`]. A request is sent again only after the hub has refused it
+//! for discarding data, and the user has confirmed that.
 //!
 //! Not here: hints for errors (`http_errors`), and resolving the hub (`hub`).
 
@@ -11,11 +12,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_client::rest::{Pages, Request, Response, RestClient, RestError, RestOptions};
+use fleetline_types::confirmation::{self, CAUSE};
 use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, HeaderName, Method, StatusCode};
+use indicatif::ProgressBar;
 use serde_json::Value;
 use tokio::io::DuplexStream;
 
+use crate::confirmation::Confirm;
 use crate::hub::Hub;
 use crate::{CliError, file_body, wait_for_node};
 
@@ -71,6 +75,19 @@ impl Call {
         Ok(Call(self.0.header(name, value)?))
     }
 
+    /// With the confirmation that it may discard data.
+    ///
+    /// # Errors
+    /// Those of [`Call::header`].
+    pub fn confirmed(self) -> Result<Call, CliError> {
+        self.header(HeaderName::from_static(confirmation::HEADER), confirmation::DISCARD)
+    }
+
+    /// The text of a response that refuses this request for discarding data.
+    pub(crate) fn discard_refusal(&self, status: StatusCode, reply: &Reply) -> Option<String> {
+        discard_refusal(&self.0.error(status, &reply.headers, &reply.body)).map(str::to_owned)
+    }
+
     /// The hub's own text in an error response.
     pub(crate) fn error_text(&self, status: StatusCode, reply: &Reply) -> String {
         match self.0.error(status, &reply.headers, &reply.body) {
@@ -119,6 +136,12 @@ impl Reply {
 pub struct Rest {
     hub: Hub,
     client: RestClient,
+    /// Whether all requests may discard data.
+    is_confirmed: bool,
+    /// Whether the user is asked about a request that would discard data. A node asks nobody.
+    may_ask: bool,
+    /// The spinner that must pause for that question.
+    pub(crate) spinner: Option<ProgressBar>,
 }
 
 impl Rest {
@@ -132,7 +155,7 @@ impl Rest {
                 waiting.map(|was_starting| was_starting.unwrap_or(false)).boxed()
             }));
         }
-        Rest { hub, client: RestClient::new(options) }
+        Rest { hub, client: RestClient::new(options), is_confirmed: false, may_ask: true, spinner: None }
     }
 
     /// To a node in this process, over the connections that `connect` opens.
@@ -146,7 +169,27 @@ impl Rest {
         let hub = Hub::in_process(connection_string)?;
         let mut options = client_options(&hub);
         options.in_process = Some(Arc::new(connect));
-        Ok(Rest { hub, client: RestClient::new(options) })
+        Ok(Rest { hub, client: RestClient::new(options), is_confirmed: false, may_ask: false, spinner: None })
+    }
+
+    /// Takes a command's flag `--yes`, for all later requests.
+    pub(crate) fn confirm(&mut self, confirm: Confirm) -> &mut Rest {
+        self.is_confirmed = confirm.yes;
+        self
+    }
+
+    /// The request as it is sent first.
+    fn prepared(&self, call: &Call) -> Result<Call, CliError> {
+        if self.is_confirmed { call.clone().confirmed() } else { Ok(call.clone()) }
+    }
+
+    /// Asks the user about a request that was refused for discarding data. Returns the confirmed request, or `None` for any other
+    /// error.
+    fn ask(&self, call: &Call, error: &RestError) -> Result<Option<Call>, CliError> {
+        let Some(refusal) = discard_refusal(error).filter(|_| self.may_ask) else { return Ok(None) };
+        let ask = || crate::confirmation::ask(refusal);
+        self.spinner.as_ref().map_or_else(ask, |spinner| spinner.suspend(ask))?;
+        call.clone().confirmed().map(Some)
     }
 
     /// The typed calls.
@@ -169,7 +212,12 @@ impl Rest {
     /// # Errors
     /// The hub's error, or why the request could not be sent.
     pub async fn call(&mut self, call: Call) -> Result<Reply, CliError> {
-        Ok(Reply::new(self.client.call(&call.0).await?))
+        let error = match self.client.call(&self.prepared(&call)?.0).await {
+            Ok(response) => return Ok(Reply::new(response)),
+            Err(error) => error,
+        };
+        let confirmed = self.ask(&call, &error)?.ok_or(error)?;
+        Ok(Reply::new(self.client.call(&confirmed.0).await?))
     }
 
     /// As [`Rest::call`], for what may not be there: `None` then.
@@ -190,7 +238,13 @@ impl Rest {
     /// # Errors
     /// Why the hub could not be asked.
     pub async fn answer(&mut self, call: &Call) -> Result<(StatusCode, Reply), CliError> {
-        let response = self.client.call_once(&call.0).await?;
+        let mut response = self.client.call_once(&self.prepared(call)?.0).await?;
+        if response.status == StatusCode::CONFLICT
+            && let Some(confirmed) =
+                self.ask(call, &call.0.error(response.status, &response.headers, &response.body))?
+        {
+            response = self.client.call_once(&confirmed.0).await?;
+        }
         Ok((response.status, Reply::new(response)))
     }
 
@@ -242,6 +296,17 @@ impl Rest {
             }
         }
         Ok(())
+    }
+}
+
+fn discard_refusal(error: &RestError) -> Option<&str> {
+    match error {
+        RestError::Response(response)
+            if response.status == StatusCode::CONFLICT && response.has_cause(CAUSE) =>
+        {
+            confirmation::refusal_in(&response.message)
+        }
+        _ => None,
     }
 }
 

@@ -10,7 +10,6 @@ use fleetline_client::{
     PartitionId, Producer, ReceivedBatch, Record, SendError, SendReceipt,
 };
 use fleetline_saved::escape;
-use fleetline_types::streams::is_service_group;
 use fleetline_values::Unit;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
@@ -408,11 +407,6 @@ async fn consume_group(client: &Client, group: &str, from: ReadFrom, show: ShowA
     let mut member = GroupMember::join(client, group, options).await?;
     let stop = stop_signal()?;
     progress!("member {} of consumer group {group}; Ctrl-C leaves it", member.member().0);
-    if is_service_group(group) {
-        progress!(
-            "warning: a service of the hub uses this group, and can skip the records that this command reads"
-        );
-    }
     let printed = print_events(&mut member, Printer::new(stdout(), &show), stop).await;
     let left = tokio::time::timeout(LEAVE_TIMEOUT, member.leave()).await;
     printed?;

@@ -39,25 +39,12 @@ pub(crate) fn integer<T: TryFrom<u64> + 'static>(
     }
 }
 
-/// A duration in the largest unit that fits evenly: the count, and the unit's symbol and name.
-fn in_largest_unit(ms: u64) -> (u64, &'static str, &'static str) {
-    let units =
-        [(86_400_000, "d", "day"), (3_600_000, "h", "hour"), (60_000, "m", "minute"), (1000, "s", "second")];
-    let fits = units.into_iter().find(|(unit, ..)| ms > 0 && ms.is_multiple_of(*unit));
-    let (unit, symbol, name) = fits.unwrap_or((1, "ms", "millisecond"));
-    (ms / unit, symbol, name)
-}
-
 /// A duration as [`parse_duration`] reads it, such as `6m`.
 pub(crate) fn show_duration(ms: u64) -> String {
-    let (count, symbol, _) = in_largest_unit(ms);
-    format!("{count}{symbol}")
-}
-
-/// A duration in words, such as `6 minutes`.
-pub(crate) fn spell_duration(ms: u64) -> String {
-    let (count, _, name) = in_largest_unit(ms);
-    format!("{count} {name}{}", if count == 1 { "" } else { "s" })
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let fits = units.into_iter().find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
+    let (unit, symbol) = fits.unwrap_or((1, "ms"));
+    format!("{}{symbol}", ms / unit)
 }
 
 /// Bytes as `parse_size` reads them, in the largest unit that fits evenly.

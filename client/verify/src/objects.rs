@@ -3,7 +3,8 @@
 //! Invariant: the stream is created first and removed last, so the list of streams shows every run that has left something.
 
 use fleetline_client::ErrorKind;
-use fleetline_client::rest::{Authentication, Identity, Method, Request, RestError, json};
+use fleetline_client::rest::{Authentication, HeaderName, Identity, Method, Request, RestError, json};
+use fleetline_types::confirmation::{DISCARD, HEADER};
 
 use crate::access::Access;
 use crate::checks::WINDOW;
@@ -48,7 +49,8 @@ pub async fn remove(access: &Access, name: RunName, devices: bool) -> Result<(),
 }
 
 async fn delete(access: &Access, path: &[&str]) -> Result<(), RestError> {
-    match access.call(&Request::new(Method::DELETE, path).if_match("*")?).await {
+    let request = Request::new(Method::DELETE, path).header(HeaderName::from_static(HEADER), DISCARD)?;
+    match access.call(&request.if_match("*")?).await {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }

@@ -115,7 +115,8 @@ pub async fn run(options: Options, outside: Option<String>, stop: Arc<AtomicBool
     cluster.write_endpoints()?;
     let client = connect(&cluster.context()).await?;
     let bytes = options.retention_mib << 20;
-    let retention = ClusterChange::Retention { time_ms: RETENTION_MS, bytes };
+    let retention =
+        ClusterChange::Retention { time_ms: RETENTION_MS, bytes: Some(bytes), is_confirmed: true };
     client.admin().change(retention).await.map_err(io::Error::other)?;
 
     let timeline = Arc::new(Timeline::new(0..partitions));

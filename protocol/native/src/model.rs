@@ -248,8 +248,10 @@ pub enum ClusterChange {
     Retention {
         /// Milliseconds; at least a second.
         time_ms: u64,
-        /// Bytes per partition; at least 1 MiB.
-        bytes: u64,
+        /// Bytes per partition; at least 1 MiB, or 0 to follow the disks. `None` keeps the current size.
+        bytes: Option<u64>,
+        /// Without this, the hub refuses limits that would delete records.
+        is_confirmed: bool,
     },
     /// Each node sends so many bytes a second at the most to fill replicas at others; 0: as many as go.
     MoveRate(u64),

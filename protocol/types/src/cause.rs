@@ -81,6 +81,8 @@ causes! {
     DiskFull "disk-full" ["disk full"]
     /// A change may have taken effect despite the error.
     OutcomeUnknown "outcome-unknown" ["outcome unknown"]
+    /// The change would discard data, and its request doesn't confirm that.
+    WouldDiscard "would-discard" ["this change would discard "]
     /// A workflow or its trigger does not exist.
     NoSuchWorkflow "no-such-workflow" ["the workflow "]
     /// A function app, its version or its function does not exist.

@@ -9,6 +9,7 @@
 mod backoff;
 pub mod batch_delay;
 pub mod cause;
+pub mod confirmation;
 mod feature_level;
 mod gaps;
 mod ids;

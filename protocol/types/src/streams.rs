@@ -220,6 +220,10 @@ pub fn is_service_group(group: &str) -> bool {
         || ["$fn-", "$route/", "$workflow/"].iter().any(|prefix| group.starts_with(prefix))
 }
 
+/// Why a client can't read with a group for which [`is_service_group`] is true.
+pub const SERVICE_GROUP_REFUSAL: &str =
+    "this consumer group belongs to a service of the hub: read with a group of your own";
+
 /// The name of the claim that records when a consumer group has started at the end of its stream.
 ///
 /// The claim is in the group's coordinating partition, and its member ID is the time in milliseconds since 1970. It exists

@@ -36,7 +36,10 @@ pub fn everything_to(mut endpoint: Value, select: &str) -> Value {
 }
 
 pub async fn set_routing(rest: &mut Rest, routing: &Value) -> Outcome<()> {
-    rest.call(Call::new(Method::PUT, &["hub", "settings", "routing"]).json(routing).if_match("*")?).await?;
+    rest.call(
+        Call::new(Method::PUT, &["hub", "settings", "routing"]).json(routing).if_match("*")?.confirmed()?,
+    )
+    .await?;
     Ok(())
 }
 

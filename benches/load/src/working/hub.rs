@@ -104,7 +104,9 @@ impl Hub {
     /// Replaces the app without outputs. A new version of it would share the first messages with the old version.
     async fn add_browsers(&mut self, root: &Path, readers: &mut Readers) -> Outcome<()> {
         readers.remove_function();
-        self.rest.call(Call::new(Method::DELETE, &["functions", "apps", function::SILENT])).await?;
+        self.rest
+            .call(Call::new(Method::DELETE, &["functions", "apps", function::SILENT]).confirmed()?)
+            .await?;
         function::deploy_forwarding(&mut self.rest, &self.client, root).await?;
         for node in &self.http {
             browser::connect(*node, &live::hub::opening(&self.signalr_key, *node), readers).await?;

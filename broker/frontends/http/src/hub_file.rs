@@ -8,7 +8,8 @@
 //! 1. A file with any problem changes nothing, and a file without a difference writes no resource.
 //! 2. The caller needs the actions of each section's own routes, so a file can't bypass an excluded action.
 //! 3. Applying is not atomic. After a failure, applying the same file again makes the remaining changes.
-//! 4. A starting node's file writes only the values that the file has changed (`start`).
+//! 4. A file that would discard data changes nothing, unless its request confirms that (`discards`).
+//! 5. A starting node's file writes only the values that the file has changed (`start`).
 //!
 //! Not here: the sections' declarations (`fleetline_settings::hub_file`), and the resources of other services.
 
@@ -16,6 +17,7 @@ mod changed_values;
 mod configured;
 mod credentials;
 mod digests;
+mod discards;
 mod execution;
 mod export;
 mod identities;
@@ -40,6 +42,7 @@ use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::http::reply;
 use fleetline_hub::http::rest::{Endpoint, RestApi, RestError, RestRequest, RestResult};
 use fleetline_runtime::Service;
+use fleetline_runtime::discards::{Consent, DiscardCheck};
 use fleetline_runtime::resources::Resources;
 use fleetline_settings::hub_file::Report;
 use fleetline_settings::hub_file::registry::CONFIGURATIONS;
@@ -76,6 +79,7 @@ struct Outcome {
 pub struct HubFileApi {
     cluster: Arc<dyn Cluster>,
     resources: Vec<Arc<dyn Resources>>,
+    discards: DiscardCheck,
     options: HubFileOptions,
     files: Arc<Semaphore>,
 }
@@ -85,10 +89,17 @@ impl HubFileApi {
     pub fn new(
         cluster: Arc<dyn Cluster>,
         mut resources: Vec<Arc<dyn Resources>>,
+        discards: DiscardCheck,
         options: HubFileOptions,
     ) -> Arc<HubFileApi> {
-        resources.push(Arc::new(streams::Streams(cluster.clone())));
-        Arc::new(HubFileApi { cluster, resources, options, files: Arc::new(Semaphore::new(FILES_MAX)) })
+        resources.push(Arc::new(streams::Streams(cluster.clone(), discards.clone())));
+        Arc::new(HubFileApi {
+            cluster,
+            resources,
+            discards,
+            options,
+            files: Arc::new(Semaphore::new(FILES_MAX)),
+        })
     }
 
     async fn context(&self, request: &RestRequest, allows_short_keys: bool) -> Result<Context, RestError> {
@@ -112,7 +123,16 @@ impl HubFileApi {
         let file = File::read(&mut request).await?;
         let mut context = self.context(&request, file.allows_short_keys).await?;
         context.principal = context.current_caller().await?;
-        let mut planned = planning::plan(&context, file, writes).await?;
+        // A plan names what the file discards, whatever its request confirms.
+        let consent = if writes { Consent::of(&request.headers) } else { Consent::Missing };
+        let mut planned = planning::plan(&context, file, writes, consent).await?;
+        if consent == Consent::Missing && planned.report.problems.is_empty() {
+            if !writes {
+                planned.report.discards = discards::of_plan(&context, &self.discards, &planned).await?.0;
+            } else if planned.report.uploads.is_empty() {
+                discards::of_plan(&context, &self.discards, &planned).await?.refuse()?;
+            }
+        }
         let mut warnings = std::mem::take(&mut planned.warnings);
         let (adopted, leftovers) = (planned.tracking.adoptions.len(), planned.tracking.leftovers);
         let access = std::mem::take(&mut planned.access);

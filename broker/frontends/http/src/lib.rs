@@ -60,6 +60,7 @@ use fleetline_hub::devices::DeviceGateway;
 use fleetline_hub::http::mount::Unencrypted;
 use fleetline_hub::http::rest::{InputCheck, RestError};
 use fleetline_hub::traces;
+use fleetline_runtime::discards::DiscardCheck;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -143,6 +144,8 @@ pub struct HttpContext {
     /// The services that answer at other paths. A request goes to the first that owns its host, or else to the first that
     /// claims its path.
     pub mounts: Vec<Arc<dyn HttpMount>>,
+    /// Measures the data that a change of a setting would discard.
+    pub discards: DiscardCheck,
     /// Limits.
     pub limits: HttpLimits,
 }

@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use fleetline_access::Action;
 use fleetline_access::route::{Auth, Route};
 use fleetline_settings::{SETTINGS, Setting};
+use fleetline_types::confirmation;
 use serde_json::{Map, Value, json};
 
 use crate::call::Call;
@@ -94,6 +95,9 @@ fn operation(described: &Value, kind: &str, route: &Route, path: &str) -> Value 
         parameters.push(reference("parameters", "ApiVersion"));
     }
     parameters.extend(described["parameters"].as_array().into_iter().flatten().cloned());
+    if described["x-may-discard"] == true {
+        parameters.push(reference("parameters", "Confirm"));
+    }
     operation["parameters"] = parameters.into();
 
     let error = match kind {
@@ -171,6 +175,12 @@ fn components() -> Value {
             "StorageError": { "description": "An error of Azure Blob Storage.", "content": { "application/xml": {} } },
         },
         "parameters": {
+            "Confirm": {
+                "name": confirmation::HEADER, "in": "header",
+                "description": "Confirms a change that discards data. Without it, such a change gets status 409 with the amount, \
+                                and the header `fleetline-error-cause: would-discard`.",
+                "schema": { "type": "string", "enum": [confirmation::DISCARD] },
+            },
             "ApiVersion": {
                 "name": "api-version", "in": "query", "required": true,
                 "description": "Any version of the Azure IoT Hub API from 2016-02-03 on.",

@@ -19,7 +19,9 @@ use fleetline_hub::named_streams::{
 };
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::json_text;
+use fleetline_runtime::discards::{Consent, DiscardCheck};
 use fleetline_runtime::service::Service;
+use fleetline_settings::definitions::retention::RETENTION;
 use fleetline_settings::text_values;
 use fleetline_settings::unknown_fields::from_json;
 use fleetline_types::PartitionId;
@@ -39,6 +41,7 @@ const PARTITION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The service that answers these requests.
 pub struct StreamsApi {
     cluster: Arc<dyn Cluster>,
+    discards: DiscardCheck,
 }
 
 /// The body of a `PUT` or `PATCH`. A retention of `null` means the hub's retention.
@@ -108,8 +111,8 @@ fn refuse_etag(request: &RestRequest) -> Result<(), RestError> {
 
 impl StreamsApi {
     /// The service of a node.
-    pub fn new(cluster: Arc<dyn Cluster>) -> Arc<StreamsApi> {
-        Arc::new(StreamsApi { cluster })
+    pub fn new(cluster: Arc<dyn Cluster>, discards: DiscardCheck) -> Arc<StreamsApi> {
+        Arc::new(StreamsApi { cluster, discards })
     }
 
     fn describe<'a>(&self, streams: impl IntoIterator<Item = &'a NamedStream>) -> Vec<Value> {
@@ -201,8 +204,10 @@ impl StreamsApi {
                 Ok(json_response(StatusCode::CREATED, &self.describe_one(&stream)))
             }
             Err(ChangeError::Stream(StreamError::Exists(_))) if may_exist => {
-                self.change(name, StreamFields { compact: Some(is_compacted), ..fields }, move |_| retention)
-                    .await
+                self.change(&request, StreamFields { compact: Some(is_compacted), ..fields }, move |_| {
+                    retention
+                })
+                .await
             }
             Err(error) => Err(rest_error(error)),
         }
@@ -211,23 +216,29 @@ impl StreamsApi {
     async fn patch(self: Arc<Self>, mut request: RestRequest) -> RestResult {
         refuse_etag(&request)?;
         let fields = StreamFields::read(&mut request).await?;
-        self.change(request.params.get("stream"), fields, move |old| fields.applied_to(old)).await
+        self.change(&request, fields, move |old| fields.applied_to(old)).await
     }
 
     async fn change(
         &self,
-        name: &str,
+        request: &RestRequest,
         StreamFields { partitions, compact, .. }: StreamFields,
         edit: impl Fn(StreamRetention) -> StreamRetention + Send + Sync,
     ) -> RestResult {
-        if let Some(wanted) = partitions {
-            let current = self.existing(name).await?.partitions;
-            if wanted != current {
-                let text =
-                    format!("the stream {name:?} has {current} partitions, and that number can't be changed");
-                return Err(RestError::new(StatusCode::CONFLICT, text));
-            }
+        let name = request.params.get("stream");
+        let stream = self.existing(name).await?;
+        if partitions.is_some_and(|wanted| wanted != stream.partitions) {
+            let text = format!(
+                "the stream {name:?} has {} partitions, and that number can't be changed",
+                stream.partitions
+            );
+            return Err(RestError::new(StatusCode::CONFLICT, text));
         }
+        let (wanted, settings) = (edit(stream.retention), self.cluster.devices().settings());
+        wanted.check().map_err(|error| rest_error(error.into()))?;
+        let discards =
+            self.discards.of_stream_change(&stream, wanted, compact == Some(true), settings.get(&RETENTION));
+        Consent::of(&request.headers).check(discards).await?;
         let edit = |retention: &mut StreamRetention, configs: &mut StreamConfigs| {
             *retention = edit(*retention);
             if let Some(compact) = compact {
@@ -241,7 +252,9 @@ impl StreamsApi {
 
     async fn delete(self: Arc<Self>, request: RestRequest) -> RestResult {
         refuse_etag(&request)?;
-        named_streams::delete(&*self.cluster, request.params.get("stream")).await.map_err(rest_error)?;
+        let stream = self.existing(request.params.get("stream")).await?;
+        Consent::of(&request.headers).check(self.discards.of_stream_deletion(&stream)).await?;
+        named_streams::delete(&*self.cluster, &stream.name).await.map_err(rest_error)?;
         Ok(reply::empty(StatusCode::NO_CONTENT))
     }
 }

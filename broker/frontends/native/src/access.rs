@@ -14,7 +14,7 @@ use fleetline_access::{Action, Principal, Resource};
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_native::model::Report;
 use fleetline_native::{HubError, Request};
-use fleetline_types::streams::{group_of_start_marker, is_service_group, split_group};
+use fleetline_types::streams::{SERVICE_GROUP_REFUSAL, group_of_start_marker, is_service_group, split_group};
 use futures::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -150,16 +150,6 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
         | Request::PartitionInfo(_)
         | Request::Gaps(_)
         | Request::Report(Report::Streams) => (Action::ReadClusterMetadata, Resource::Hub),
-        // Taking a partition from a service of the hub, or moving its checkpoint, would make it skip messages.
-        Request::GroupJoin { group, .. }
-        | Request::GroupHeartbeat { group, .. }
-        | Request::GroupLeave { group, .. }
-        | Request::Claim { group, .. }
-        | Request::Checkpoint { group, .. }
-            if is_service_group(without_stream(without_start_marker(group))) =>
-        {
-            (Action::AdministerCluster, Resource::Hub)
-        }
         Request::GroupJoin { group, .. }
         | Request::GroupHeartbeat { group, .. }
         | Request::GroupLeave { group, .. }
@@ -186,6 +176,22 @@ pub(crate) fn operation(request: &Request) -> (Action, Resource<'_>) {
     }
 }
 
+/// Refuses a call that would take a partition from a service of the hub, or move its checkpoint. The service would skip messages.
+pub(crate) fn check_group(request: &Request) -> Result<(), HubError> {
+    match request {
+        Request::GroupJoin { group, .. }
+        | Request::GroupHeartbeat { group, .. }
+        | Request::GroupLeave { group, .. }
+        | Request::Claim { group, .. }
+        | Request::Checkpoint { group, .. }
+            if is_service_group(without_stream(without_start_marker(group))) =>
+        {
+            Err(HubError::Forbidden(SERVICE_GROUP_REFUSAL.to_owned()))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn without_stream(name: &str) -> &str {
     split_group(name).map_or(name, |(_, group)| group)
 }
@@ -208,6 +214,7 @@ pub fn required(request: &Request) -> Access {
 /// # Errors
 /// [`HubError::Forbidden`], which names the missing permission.
 pub fn check(caller: &Caller, request: &Request) -> Result<(), HubError> {
+    check_group(request)?;
     let (action, resource) = operation(request);
     if caller.principal().may(action, resource) { Ok(()) } else { Err(forbidden(caller, request)) }
 }
@@ -305,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn only_administrators_change_the_groups_of_the_hub() {
+    fn nobody_changes_the_groups_of_the_hub() {
         for name in [
             "$fn-app-f",
             "$fn-app/f/$Default",
@@ -318,7 +325,7 @@ mod tests {
             for request in changes_of(name) {
                 assert!(check(&reader_of(None), &request).is_err(), "{request:?}");
                 assert!(check(&reader_of(Some(name)), &request).is_err(), "{request:?}");
-                assert!(check(&Caller::new(Access::Admin), &request).is_ok(), "{request:?}");
+                assert!(check(&Caller::new(Access::Admin), &request).is_err(), "{request:?}");
             }
             for request in [
                 Request::GroupDescribe { group: name.to_owned() },
@@ -381,8 +388,8 @@ mod tests {
         assert_eq!(may(&claim("g")), [true, false, true, true]);
         assert_eq!(may(&claim("$start/g")), [true, false, true, true]);
         assert_eq!(may(&claim("$start/other")), [false, false, true, true]);
-        assert_eq!(may(&claim("$route/db/1")), [false, false, false, true]);
-        assert_eq!(may(&claim("$workflow/plant/alarm")), [false, false, false, true]);
+        assert_eq!(may(&claim("$route/db/1")), [false; 4]);
+        assert_eq!(may(&claim("$workflow/plant/alarm")), [false; 4]);
         assert_eq!(may(&join), [true, false, true, true]);
         assert_eq!(may(&checkpoint("other")), [false, false, true, true]);
         assert_eq!(may(&Request::GroupList(PartitionId(0))), [false, false, true, true]);

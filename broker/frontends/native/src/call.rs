@@ -13,7 +13,7 @@ use quinn::{SendStream, StreamId};
 
 use super::context::StreamContext;
 use super::stream::{StreamEnd, error_frame, finish_with};
-use crate::access::{forbidden, operation};
+use crate::access::{check_group, forbidden, operation};
 use crate::audit;
 
 /// Answers the call in `first` and ends the stream.
@@ -26,7 +26,7 @@ pub(super) async fn run(
     if let Request::GroupJoin { client_name, .. } = &mut request {
         identify_member(context, client_name);
     }
-    if let Err(error) = context.confirm_call(&request).await {
+    if let Err(error) = context.confirm_call(&request).await.and_then(|()| check_group(&request)) {
         return finish_with(&mut send, error_frame(&error)).await;
     }
     let name = request.name();

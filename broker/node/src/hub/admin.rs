@@ -15,6 +15,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::{ClusterChange, Hub, HubError};
 use fleetline_native::limits::HEAD_BYTES_MAX;
 use fleetline_native::model::{CertifyReply, CertifyRequest, Report};
+use fleetline_runtime::discards::{Consent, of_hub_retention};
 use fleetline_settings::definitions::retention::{HubRetention, RETENTION};
 use fleetline_types::GroupId;
 use serde_json::Value;
@@ -81,13 +82,13 @@ impl Admin {
             ClusterChange::TransferLeader { partition, to } => {
                 leader_commands::transfer(&self.control, partition, to).await
             }
-            ClusterChange::Retention { time_ms, bytes } => {
-                // The version must be current. Without a leader, the proposal reports the failure.
-                drop(self.control.refresh().await);
-                let (state, wanted) =
-                    (self.control.view(), HubRetention { retention_ms: time_ms, retention_bytes: bytes });
-                self.apply(hub_retention::to_change(&state, &wanted, state.hub_version(RETENTION.name))?)
-                    .await
+            ClusterChange::Retention { time_ms, bytes, is_confirmed } => {
+                self.set_retention(
+                    time_ms,
+                    bytes,
+                    if is_confirmed { Consent::Given } else { Consent::Missing },
+                )
+                .await
             }
             ClusterChange::MoveRate(rate) => {
                 let command = self.control.view().to_move_at(rate);
@@ -123,6 +124,26 @@ impl Admin {
                 self.lease.complete_revocation().await
             }
         }
+    }
+
+    async fn set_retention(
+        &self,
+        time_ms: u64,
+        bytes: Option<u64>,
+        consent: Consent,
+    ) -> Result<(), HubError> {
+        // The version must be current. Without a leader, nothing can be changed, so there is nothing to confirm.
+        let refreshed = self.control.refresh().await;
+        if consent == Consent::Missing {
+            refreshed.map_err(|cause| HubError::Unavailable(format!("the control group ({cause})")))?;
+        }
+        let state = self.control.view();
+        let retention_bytes = bytes.unwrap_or_else(|| hub_retention::chosen(&state).retention_bytes);
+        let wanted = HubRetention { retention_ms: time_ms, retention_bytes };
+        let command = hub_retention::to_change(&state, &wanted, state.hub_version(RETENTION.name))?;
+        let cluster = self.services()?;
+        consent.check(of_hub_retention(&*cluster, &wanted)).await?;
+        self.apply(command).await
     }
 
     async fn apply(&self, command: ControlCommand) -> Result<(), HubError> {

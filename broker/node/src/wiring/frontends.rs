@@ -21,6 +21,7 @@ use fleetline_listener::listen::{
 };
 use fleetline_listener::tls;
 use fleetline_mqtt_frontend::{self as mqtt, MqttContext};
+use fleetline_runtime::discards::DiscardCheck;
 use fleetline_topics_service::Topics;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -62,6 +63,7 @@ pub(crate) struct FrontendParts<'a> {
     pub(crate) amqp_port: Option<u16>,
     /// The HTTP routes of the services, in order of precedence.
     pub(crate) mounts: Vec<Arc<dyn HttpMount>>,
+    pub(crate) discards: DiscardCheck,
     /// For MQTT clients that are not devices.
     pub(crate) topics: Arc<Topics>,
     /// For devices that register.
@@ -173,6 +175,7 @@ impl Frontends {
                 Box::pin(amqp_gate.guard(amqp::serve(amqp.clone(), stream, peer)))
             })),
             mounts: parts.mounts,
+            discards: parts.discards,
             limits: HttpLimits {
                 proxies: doors.proxies,
                 strict_transport: doors.strict_transport,

@@ -146,6 +146,7 @@ impl Node {
             made_ms: data.made_ms(),
             amqp_port: public_ports.amqp,
             mounts,
+            discards: services.discards(),
             topics: services.topics(),
             registrar: services.registrar(),
             gate,

@@ -67,35 +67,36 @@ fn at_terminal(directory: &Path, line: &str, answer: &str) -> (bool, String) {
 }
 
 #[test]
-fn a_lower_retention_warns_a_script_and_asks_a_person() {
+fn only_a_change_that_discards_records_needs_a_confirmation() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::start(&mut command(directory.path(), "serve"));
     let run = |line: &str| outputs(directory.path(), line);
     let https = |line: &str| format!("{line} --https {}", node.address("https"));
-    run(&https("stream create orders --partitions 1 --retention 1d"));
-    std::fs::write(directory.path().join("hub.yaml"), "streams:\n  orders: { retentionMs: 5m }\n").unwrap();
-    for (line, change) in [
-        ("cluster retention 6m 50GiB".to_owned(), "the hub from 90 days to 6 minutes"),
-        (https("stream update orders --retention 6m"), "the stream orders from 1 day to 6 minutes"),
+    run("cluster retention 6m 50GiB");
+    assert_has(&run("cluster retention 7d").0, &["50"]);
+    std::fs::write(directory.path().join("hub.yaml"), "streams:\n  orders: { compact: true }\n").unwrap();
+    for name in ["empty", "orders", "alarms"] {
+        run(&https(&format!("stream create {name} --partitions 1")));
+    }
+    for name in ["orders", "orders", "alarms"] {
+        run(&format!("stream produce --stream {name} --count 1"));
+    }
+    run(&https("stream delete empty"));
+    for (line, amount) in [
+        (https("stream delete orders"), "discard 2 records of the stream orders"),
+        (https("apply hub.yaml"), "discard up to 1 record of the stream orders"),
     ] {
         let (succeeds, text) = at_terminal(directory.path(), &line, "n\n");
         assert!(!succeeds, "{text}");
-        assert_has(&text, &[change, "Continue?", "nothing was changed"]);
-        assert_has(&run(&line).1, &[change]);
-        assert_eq!(run(&line).1, "", "{line} lowers nothing the second time");
+        assert_has(&text, &[amount, "Continue?", "nothing was changed"]);
+        let refused = command(directory.path(), &line).stdin(Stdio::null()).output().unwrap();
+        assert_eq!(refused.status.code(), Some(2));
+        assert_has(&String::from_utf8_lossy(&refused.stderr), &[amount, "--yes"]);
     }
-    let (succeeds, text) = at_terminal(directory.path(), &https("apply hub.yaml"), "");
-    assert!(succeeds, "{text}");
-    assert_has(&text, &["the stream orders from 6 minutes to 5 minutes"]);
-    for (line, answer) in [
-        ("cluster retention 5m 50GiB", "y\n"),
-        ("cluster retention 4m 50GiB --yes", ""),
-        ("cluster retention 7d 50GiB", ""),
-        ("cluster retention 1h 1GiB", ""),
-    ] {
-        let (succeeds, text) = at_terminal(directory.path(), line, answer);
-        assert!(succeeds && text.contains("streams are kept for"), "{text}");
-    }
+    assert_has(&run(&https("apply hub.yaml --dry-run")).0, &["! discards up to 1 record"]);
+    let (succeeds, text) = at_terminal(directory.path(), &https("stream delete orders"), "y\n");
+    assert!(succeeds && text.contains("deleted the stream orders"), "{text}");
+    run(&https("stream delete alarms --yes"));
 }
 
 #[test]

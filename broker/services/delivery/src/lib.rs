@@ -29,6 +29,7 @@ mod call_limits;
 mod cleanup;
 mod courier;
 mod destination;
+mod discards;
 mod documents;
 mod endpoint_backoff;
 mod endpoints;

@@ -8,10 +8,12 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_hub::stream::HubError;
+use fleetline_runtime::discards::Amount;
 use fleetline_runtime::documents::hub_error;
 use fleetline_types::{Offset, PartitionId};
 use parking_lot::Mutex;
 
+use crate::discards::parked_anywhere;
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
 use crate::parked::backlog;
 use crate::parked::needed_records::NeededRecords;
@@ -112,6 +114,16 @@ impl OwnerKind {
         let prefix = parked::key_prefix(&format!("{}:{name}", self.kind));
         let mut scan = parked::PARKED.scan(&*self.devices, partition, &prefix).page_size(1);
         Ok(scan.next_page().await.map_err(hub_error)?.is_some_and(|page| !page.is_empty()))
+    }
+
+    /// The dead letters and the messages of waiting senders that an owner has in all partitions.
+    pub async fn parked(&self, name: &str) -> Amount {
+        self.parked_with_prefix(&parked::key_prefix(name)).await
+    }
+
+    /// The same for all owners whose names start with `prefix`.
+    pub async fn parked_with_prefix(&self, prefix: &str) -> Amount {
+        parked_anywhere(&*self.cluster, &format!("{}:{prefix}", self.kind)).await
     }
 
     /// The outbox of the owner with this name. It lasts as long as the owner exists or a caller holds it.

@@ -8,8 +8,9 @@ use fleetline_hub::stream::HubError;
 use fleetline_routes::setting::ROUTING;
 use fleetline_routes::{LOOKBACK_WINDOWS_MAX, Origin};
 use fleetline_runtime::cursor::Start;
+use fleetline_runtime::discards::{Amount, Discards};
 use fleetline_runtime::documents::hub_error;
-use fleetline_runtime::readers::{Reader, ReaderKind, Readers};
+use fleetline_runtime::readers::{Reader, ReaderKind, Readers, SettingChange};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 
 use crate::partitions::group_name;
@@ -34,6 +35,20 @@ impl Delivery {
 impl Readers for Delivery {
     fn kind(&self) -> ReaderKind {
         ReaderKind::Endpoint
+    }
+
+    /// An endpoint keeps its backlog when it loses a route, so only its deletion discards anything.
+    async fn discarded_by(&self, change: SettingChange<'_>) -> Discards {
+        if change.name != ROUTING.name {
+            return Discards::default();
+        }
+        let deleted: Vec<&str> = change.removed("/endpoints").into_iter().map(|(name, _)| name).collect();
+        self.discards_of_deletion(&deleted).await
+    }
+
+    /// This includes the parked messages of the owners that other services run.
+    async fn parked_in(&self, partition: PartitionId) -> Result<Amount, HubError> {
+        crate::discards::parked_in(&*self.devices, "", partition).await
     }
 
     /// An endpoint also has checkpoints in partitions that none of its routes has ever read. It holds nothing there.

@@ -135,6 +135,8 @@ fn bridges(cluster: Arc<dyn Cluster>) -> Arc<OwnerKind> {
 /// A hub whose nodes run the service.
 pub(crate) struct World {
     pub(crate) hub: Arc<MemoryHub>,
+    /// Whether requests confirm that they discard data.
+    pub(crate) confirms: bool,
     options: DeliveryOptions,
     opener: Opener,
     nodes: Mutex<BTreeMap<u64, RunningNode>>,
@@ -169,7 +171,7 @@ impl World {
             (node, (services, tasks, cluster))
         };
         let nodes = Mutex::new((1..=nodes).map(start).collect());
-        World { hub, options, opener, nodes }
+        World { hub, confirms: true, options, opener, nodes }
     }
 
     /// Stores the setting `routing` as the REST API does.
@@ -205,6 +207,11 @@ impl World {
         hub.start(1);
         partitions.into_iter().for_each(|partition| hub.lead(partition, Some(1)));
         World::with_opener(hub, 1, self.options.clone(), self.opener.clone())
+    }
+
+    /// The endpoints as a node's service declares them.
+    pub(crate) fn readers(&self, node: u64) -> Arc<dyn fleetline_runtime::readers::Readers> {
+        self.nodes.lock()[&node].0.readers().remove(0)
     }
 
     /// The health issues that a node reports.
@@ -253,8 +260,9 @@ impl World {
         let token = generate_token(HOST, &SasKey::from_base64(KEY).unwrap(), expiry, Some(policy));
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let length = body.len();
+        let confirm = if self.confirms { "fleetline-confirm: discard\r\n" } else { "" };
         let request = format!(
-            "{method} {target} HTTP/1.0\r\nauthorization: {token}\r\ncontent-length: {length}\r\n\r\n{body}"
+            "{method} {target} HTTP/1.0\r\n{confirm}authorization: {token}\r\ncontent-length: {length}\r\n\r\n{body}"
         );
         let (mut client, server) = tokio::io::duplex(64 << 20);
         client.write_all(request.as_bytes()).await.unwrap();

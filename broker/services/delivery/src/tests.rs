@@ -4,6 +4,7 @@ mod accounting;
 mod api;
 mod budget;
 mod dead_letters;
+mod discards;
 mod failures;
 mod full_partition;
 mod handover;

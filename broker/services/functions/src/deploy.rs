@@ -3,6 +3,7 @@
 mod consumer_groups;
 pub(crate) mod declared;
 pub(crate) mod deployer;
+mod discards;
 mod first_streams;
 mod former_readers;
 pub(crate) mod group_reservations;
@@ -14,4 +15,3 @@ mod retention;
 mod setting_changes;
 pub(crate) mod validate;
 mod version_groups;
-mod warnings;

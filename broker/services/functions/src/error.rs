@@ -3,6 +3,7 @@
 use fleetline_bindings::blob_store::BlobError;
 use fleetline_hub::devices::hub::AskError;
 use fleetline_hub::stream::HubError;
+use fleetline_runtime::discards::Unconfirmed;
 use fleetline_workers::WorkerError;
 
 /// Why an operation on a function app failed.
@@ -20,6 +21,9 @@ pub enum FunctionsError {
     /// The app was changed concurrently during every attempt.
     #[error("app {0} was changed by somebody else at the same time; try again")]
     Conflict(String),
+    /// The change would discard data.
+    #[error(transparent)]
+    Unconfirmed(#[from] Unconfirmed),
     /// The app's archive isn't what was stored.
     #[error("the archive of app {app} is damaged: {reason}")]
     Damaged {

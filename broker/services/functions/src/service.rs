@@ -22,6 +22,7 @@ use fleetline_delivery::owners::OwnerKind;
 use fleetline_hub::cluster::{Cluster, ServiceCallHandler};
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_runtime::Service;
+use fleetline_runtime::discards::Consent;
 use fleetline_runtime::health::Finding;
 use fleetline_runtime::readers::Readers;
 use fleetline_runtime::resources::Resources;
@@ -253,7 +254,7 @@ impl Functions {
     /// # Errors
     /// When it isn't kept any more, its worker doesn't start, or the cluster doesn't answer.
     pub async fn rollback(self: &Arc<Self>, app: &str, number: u64) -> Result<(), FunctionsError> {
-        self.deployer.rollback(app, number).await.map(drop)
+        self.deployer.rollback(app, number, Consent::Given).await.map(drop)
     }
 
     /// Replaces an app's settings. They become the environment of its worker, and `%NAME%` in bindings.
@@ -265,7 +266,7 @@ impl Functions {
         app: &str,
         settings: BTreeMap<String, String>,
     ) -> Result<(), FunctionsError> {
-        self.deployer.set_settings(app, settings).await.map(drop)
+        self.deployer.set_settings(app, settings, Consent::Given).await.map(drop)
     }
 
     /// Turns a function on or off.

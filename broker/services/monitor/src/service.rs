@@ -17,10 +17,11 @@ use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::Service;
 use fleetline_runtime::cursor::Start;
+use fleetline_runtime::discards::{Discards, backlog_of};
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::health::{Description, Finding, Outages, issue};
 use fleetline_runtime::leader::{leading_term, supervise};
-use fleetline_runtime::readers::{Reader, ReaderKind, Readers};
+use fleetline_runtime::readers::{Reader, ReaderKind, Readers, SettingChange};
 use fleetline_runtime::retry::Retry;
 use fleetline_runtime::rpc::{Router, ServiceId};
 use fleetline_runtime::settings::WatchSetting;
@@ -227,6 +228,30 @@ fn is_quota(error: &AskError) -> bool {
 impl Readers for Monitors {
     fn kind(&self) -> ReaderKind {
         ReaderKind::AlarmRules
+    }
+
+    /// A deleted rule never evaluates the messages that wait for the monitors.
+    async fn discarded_by(&self, change: SettingChange<'_>) -> Discards {
+        if change.name != ALARM_RULES.name {
+            return Discards::default();
+        }
+        let (hub, removed) = (self.cluster.hub(), change.removed(""));
+        let mut discards = Vec::new();
+        for has_topic in [false, true] {
+            let mut names = Vec::new();
+            for (name, rule) in &removed {
+                if rule["topic"].as_str().is_some_and(|topic| !topic.is_empty()) == has_topic {
+                    names.push(*name);
+                }
+            }
+            if !names.is_empty() {
+                let is_read: fn(PartitionId) -> bool =
+                    if has_topic { |id| id.number_of_topics().is_some() } else { |id| id.is_of_devices() };
+                let amount = backlog_of(&*hub, self, "", is_read).await;
+                discards.push(Discards::of(format_args!("the alarm rules {}", names.join(", ")), &amount));
+            }
+        }
+        discards.into_iter().collect()
     }
 
     async fn of_partition(&self, partition: PartitionId) -> Result<Vec<Reader>, HubError> {

@@ -472,8 +472,12 @@ impl Service for Topics {
     }
 
     fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
-        let bridges = BridgeReaders { devices: self.devices.clone(), owners: self.bridge_owners() };
-        vec![Arc::new(bridges), Arc::new(TopicStreamsReader(self.devices.clone()))]
+        let bridges = BridgeReaders {
+            hub: self.cluster.hub(),
+            devices: self.devices.clone(),
+            owners: self.bridge_owners(),
+        };
+        vec![Arc::new(bridges), Arc::new(TopicStreamsReader(self.devices.clone(), self.cluster.hub()))]
     }
 
     fn health_issues(&self) -> Vec<Finding> {

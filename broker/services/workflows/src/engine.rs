@@ -72,6 +72,7 @@ pub(crate) use self::response_memory::RunResponses;
 pub(crate) use self::response_memory::{NoMemory, ResponseMemory, parsed_bytes};
 pub(crate) use self::stored::loaded_bytes;
 pub(crate) use self::takeover::predecessor;
+pub(crate) use self::triggers::readers::reader_in;
 use crate::apps::Apps;
 
 /// The engine of one node.

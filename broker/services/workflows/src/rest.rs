@@ -6,6 +6,7 @@ mod actions;
 mod api;
 mod declared;
 mod deployment;
+mod discards;
 mod events;
 mod filter;
 mod history;

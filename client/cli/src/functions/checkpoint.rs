@@ -8,7 +8,8 @@ use http::Method;
 
 use super::FunctionOf;
 use crate::CliError;
-use crate::consumer_groups::{confirm, move_checkpoints};
+use crate::confirmation::Confirm;
+use crate::consumer_groups::move_checkpoints;
 use crate::output::Format;
 use crate::rest::{Call, Rest};
 use crate::time::read_from;
@@ -27,9 +28,8 @@ pub(super) struct MoveCheckpointArgs {
     /// Only this partition. A move to an offset needs it.
     #[arg(long)]
     partition: Option<u32>,
-    /// Don't ask.
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    confirm: Confirm,
 }
 
 /// Returns the text to print.
@@ -38,11 +38,10 @@ pub(super) async fn run(
     args: MoveCheckpointArgs,
     format: Format,
 ) -> Result<String, CliError> {
-    let MoveCheckpointArgs { of: FunctionOf { app, function }, to, partition, yes } = args;
-    confirm(yes, &format!("The function {function} of {app} will skip or repeat records."))?;
+    let MoveCheckpointArgs { of: FunctionOf { app, function }, to, partition, confirm } = args;
     let call =
         Call::new(Method::PATCH, &["hub", "functions", &app, &function, "checkpoints"]).hub_waits(STOP_MAX);
-    let moved = move_checkpoints(rest, call, to, partition, format).await?;
+    let moved = move_checkpoints(rest.confirm(confirm), call, to, partition, format).await?;
     if format.is_json() {
         return Ok(moved);
     }

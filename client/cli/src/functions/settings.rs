@@ -21,7 +21,7 @@ pub(super) async fn run(
     format: Format,
     out: &mut impl FnMut(String),
 ) -> Result<(), CliError> {
-    let SettingsArgs { app, set, remove, secrets } = args;
+    let SettingsArgs { app, set, remove, secrets, .. } = args;
     if set.is_empty() && remove.is_empty() {
         let mut settings = read(rest, app).await?;
         if !secrets && redact(&mut settings) {

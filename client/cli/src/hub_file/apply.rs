@@ -84,6 +84,9 @@ pub enum ApplyError {
     /// The file or the hub must be changed first.
     #[error(transparent)]
     Rejected(#[from] CliError),
+    /// The file would discard data, and nobody can be asked.
+    #[error(transparent)]
+    Unconfirmed(CliError),
     /// The same file may succeed later.
     #[error(transparent)]
     Transient(CliError),
@@ -91,7 +94,8 @@ pub enum ApplyError {
 
 impl From<ApplyError> for CliError {
     fn from(error: ApplyError) -> CliError {
-        let (ApplyError::Rejected(error) | ApplyError::Transient(error)) = error;
+        let (ApplyError::Rejected(error) | ApplyError::Unconfirmed(error) | ApplyError::Transient(error)) =
+            error;
         error
     }
 }
@@ -331,6 +335,9 @@ pub(super) async fn request<T: serde::de::DeserializeOwned>(
     if status.is_success() {
         let unreadable = |error| CliError::Failed(format!("the hub's response can't be read: {error}"));
         return Ok(serde_json::from_slice(&reply.body).map_err(unreadable)?);
+    }
+    if let Some(refusal) = call.discard_refusal(status, &reply) {
+        return Err(ApplyError::Unconfirmed(CliError::Failed(refusal)));
     }
     let error = refused(&call, status, &reply.headers, &reply.body);
     Err(match status {

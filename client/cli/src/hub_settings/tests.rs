@@ -239,14 +239,6 @@ async fn both_names_of_a_setting_request_the_stored_name() {
     }
 }
 
-#[test]
-fn a_routing_file_that_omits_an_endpoint_gets_a_warning() {
-    let stored = json!({ "endpoints": { "db": {}, "events": {}, "pager": {} } });
-    let warning = |value: &Value| deleted_endpoints_warning(&ROUTING.untyped(), &stored, value);
-    assert!(warning(&json!({ "endpoints": { "pager": {} } })).unwrap().ends_with("dead letters: db"));
-    assert_eq!(warning(&json!({ "endpoints": { "db": {}, "pager": {} } })), None);
-}
-
 #[tokio::test]
 async fn a_file_keeps_the_compatibility_switches_that_it_omits() {
     let file = tempfile::NamedTempFile::new().unwrap();

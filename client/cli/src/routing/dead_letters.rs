@@ -8,10 +8,11 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::list;
+use crate::CliError;
+use crate::confirmation::Confirm;
 use crate::pages::{Continuation, Pages};
 use crate::rest::{Call, Rest};
 use crate::table::{cell, table};
-use crate::{CliError, preview};
 
 /// The dead letters of one request.
 const PAGE: usize = 100;
@@ -53,9 +54,8 @@ pub enum DeadLetterCommand {
     Delete {
         #[command(flatten)]
         selection: Selection,
-        /// Don't ask before deleting all dead letters.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirm: Confirm,
     },
 }
 
@@ -84,12 +84,8 @@ pub(super) async fn execute(rest: &mut Rest, command: DeadLetterCommand) -> Resu
             }
             follow_resend(rest, &selection.endpoint, queued).await
         }
-        DeadLetterCommand::Delete { selection, yes } => {
-            if selection.all && !yes {
-                progress!("All dead letters of {} will be deleted.", selection.endpoint);
-                preview::ask()?;
-            }
-            act(rest, &selection, "delete", "deleted").await.map(|(_, summary)| summary)
+        DeadLetterCommand::Delete { selection, confirm } => {
+            act(rest.confirm(confirm), &selection, "delete", "deleted").await.map(|(_, summary)| summary)
         }
     }
 }

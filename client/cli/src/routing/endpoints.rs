@@ -9,9 +9,10 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::{Edit, counts, list, read_file, status};
+use crate::confirmation::Confirm;
 use crate::rest::{Call, Rest};
 use crate::table::{cell, facts, items, table, table_of};
-use crate::{CliError, json_input, preview};
+use crate::{CliError, json_input};
 
 #[derive(Subcommand, Debug)]
 pub enum EndpointCommand {
@@ -55,9 +56,8 @@ A replaced endpoint keeps its position, and the secrets that the new definition 
     Delete {
         /// The endpoint's name.
         name: String,
-        /// Don't ask.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Delivers stored messages again, with the current routes. The destination gets duplicates of messages that it has.
     #[command(after_help = "Examples:
@@ -106,9 +106,8 @@ If the endpoint's backlog begins before that time, the replay starts at the back
     Discard {
         /// The endpoint's name.
         name: String,
-        /// Don't ask.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirm: Confirm,
     },
 }
 
@@ -122,7 +121,7 @@ pub(super) async fn execute(rest: &mut Rest, command: EndpointCommand) -> Result
             Ok(if json { format!("{endpoint:#}") } else { details(&endpoint) })
         }
         EndpointCommand::Set { name, definition } => set(rest, &name, &definition).await,
-        EndpointCommand::Delete { name, yes } => delete(rest, &name, yes).await,
+        EndpointCommand::Delete { name, confirm } => delete(rest.confirm(confirm), &name).await,
         EndpointCommand::Replay { name, since, from } => {
             let start = match since {
                 Some(age) => json!({ "sinceMs": age.as_millis() as u64 }),
@@ -141,13 +140,9 @@ pub(super) async fn execute(rest: &mut Rest, command: EndpointCommand) -> Result
             Ok(format!("resumed the endpoint {name}"))
         }
         EndpointCommand::Skip { name } => skip_result(&name, &rest.call(post(&name, "skip")).await?.json()?),
-        EndpointCommand::Discard { name, yes } => {
-            if !yes {
-                progress!("The backlog of {name} will not be delivered.");
-                preview::ask()?;
-            }
+        EndpointCommand::Discard { name, confirm } => {
             let call = Call::new(Method::POST, &["hub", "routing", "endpoints", &name, "discard"]);
-            let answer = rest.call(call).await?.json()?;
+            let answer = rest.confirm(confirm).call(call).await?.json()?;
             Ok(format!("{name} continues with the messages from {}", cell(&answer["startTime"])))
         }
     }
@@ -182,7 +177,7 @@ async fn set(rest: &mut Rest, name: &str, definition: &str) -> Result<String, Cl
     Ok(format!("{} the endpoint {name}", if is_new { "created" } else { "changed" }))
 }
 
-async fn delete(rest: &mut Rest, name: &str, yes: bool) -> Result<String, CliError> {
+async fn delete(rest: &mut Rest, name: &str) -> Result<String, CliError> {
     let mut edit = Edit::begin(rest).await?;
     if edit.value["endpoints"].as_object_mut().and_then(|endpoints| endpoints.remove(name)).is_none() {
         return Err(CliError::Failed(format!(
@@ -196,11 +191,6 @@ async fn delete(rest: &mut Rest, name: &str, yes: bool) -> Result<String, CliErr
             "{name} is used by these routes: {}\nhint: change or delete them first",
             users.join(", ")
         )));
-    }
-    edit.validated()?;
-    if !yes {
-        progress!("The backlog of {name} will not be delivered, and its dead letters will be deleted.");
-        preview::ask()?;
     }
     edit.save(rest).await?;
     Ok(format!("deleted the endpoint {name}"))

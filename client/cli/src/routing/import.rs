@@ -13,6 +13,7 @@ use http::Method;
 use serde_json::Value;
 
 use super::{Edit, read_file};
+use crate::confirmation::Confirm;
 use crate::rest::{Call, Rest};
 use crate::table::items;
 use crate::{CliError, preview};
@@ -59,7 +60,7 @@ pub(super) async fn run(rest: &mut Rest, args: &ImportArgs) -> Result<String, Cl
             progress!("created the stream {}", escape::line(stream));
         }
     }
-    edit.save(rest).await?;
+    edit.save(rest.confirm(Confirm { yes: args.yes })).await?;
     let endpoints = imported.setting["endpoints"].as_object().map_or(0, serde_json::Map::len);
     Ok(format!("imported routes: {}, endpoints: {endpoints}", items(&imported.setting["routes"]).count()))
 }

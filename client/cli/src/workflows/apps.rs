@@ -11,10 +11,11 @@ use serde_json::{Value, json};
 
 use super::target::{Target, point_in_time, position};
 use super::{Output, warn_if_incomplete};
+use crate::CliError;
+use crate::confirmation::Confirm;
 use crate::rest::{Call, Rest};
 use crate::table::{cell, items, table, table_of};
 use crate::workflows_offline::AppFiles;
-use crate::{CliError, preview};
 
 /// How long the hub may take to check and store a large app.
 const DEPLOY_TIME: Duration = Duration::from_secs(120);
@@ -32,6 +33,8 @@ pub(super) enum AppCommand {
         /// Where the stream triggers of new workflows and sources begin: an age such as 2h, a time, or earliest. The default is now.
         #[arg(long, value_name = "TIME", value_parser = point_in_time)]
         from: Option<String>,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Binds a connection of an app to a mail server, a chat webhook, a function or another target.
     #[command(after_help = connect_help())]
@@ -46,6 +49,8 @@ pub(super) enum AppCommand {
         /// The fields of that kind. FIELD@FILE reads a value from a file, which keeps a secret out of the command line.
         #[arg(value_name = "FIELD=VALUE")]
         fields: Vec<String>,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Removes a connection that no workflow uses.
     #[command(after_help = "Example:\n  fleetline workflows disconnect plant office365")]
@@ -95,6 +100,8 @@ pub(super) enum AppCommand {
         /// Skip or repeat records, and continue here: now, an age such as 2h, a time, or earliest.
         #[arg(long, value_name = "TIME", value_parser = position)]
         from: Option<String>,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Stops a workflow's triggers. Their records wait, and runs that have started continue.
     #[command(after_help = "Example:\n  fleetline workflows disable plant/overheat")]
@@ -102,6 +109,8 @@ pub(super) enum AppCommand {
         /// The workflow.
         #[arg(value_name = "APP/WORKFLOW", value_parser = Target::parse_workflow)]
         workflow: Target,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Activates an earlier version of an app.
     #[command(after_help = "Example:\n  fleetline workflows rollback plant")]
@@ -111,6 +120,8 @@ pub(super) enum AppCommand {
         /// The version. The default is the version before the active version.
         #[arg(long, value_name = "VERSION")]
         to: Option<u64>,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Deletes an app or a workflow, and cancels its live runs.
     #[command(after_help = "Example:\n  fleetline workflows delete plant")]
@@ -118,9 +129,8 @@ pub(super) enum AppCommand {
         /// The app or workflow.
         #[arg(value_name = "APP[/WORKFLOW]", value_parser = Target::parse)]
         target: Target,
-        /// Don't ask.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        confirm: Confirm,
     },
 }
 
@@ -131,9 +141,18 @@ pub(super) enum Key {
 }
 
 pub(super) async fn execute(rest: &mut Rest, command: AppCommand) -> Result<Output, CliError> {
+    if let AppCommand::Deploy { confirm, .. }
+    | AppCommand::Connect { confirm, .. }
+    | AppCommand::Enable { confirm, .. }
+    | AppCommand::Disable { confirm, .. }
+    | AppCommand::Rollback { confirm, .. }
+    | AppCommand::Delete { confirm, .. } = &command
+    {
+        rest.confirm(*confirm);
+    }
     match command {
-        AppCommand::Deploy { files, app, from } => deploy(rest, &files, app, from).await,
-        AppCommand::Connect { app, name, kind, fields } => {
+        AppCommand::Deploy { files, app, from, .. } => deploy(rest, &files, app, from).await,
+        AppCommand::Connect { app, name, kind, fields, .. } => {
             let pairs = fields.iter().map(|text| field(text)).collect::<Result<Vec<_>, _>>()?;
             let connection = Connection::from_pairs(&kind, &pairs).map_err(CliError::Usage)?;
             let call = Call::new(Method::PUT, &["workflows", &app, "$connections", &name]);
@@ -159,24 +178,19 @@ pub(super) async fn execute(rest: &mut Rest, command: AppCommand) -> Result<Outp
                 format!("{app} has a new key. URLs with the previous key work until you rotate again.");
             change(rest, Call::new(Method::POST, &["workflows", &app, "$rotateKey"]), text).await
         }
-        AppCommand::Enable { workflow, from } => {
+        AppCommand::Enable { workflow, from, .. } => {
             let call = workflow.call(Method::POST, &["enable"]).query("from", &from.unwrap_or_default());
             change(rest, call, format!("enabled {workflow}")).await
         }
-        AppCommand::Disable { workflow } => {
+        AppCommand::Disable { workflow, .. } => {
             change(rest, workflow.call(Method::POST, &["disable"]), format!("disabled {workflow}")).await
         }
-        AppCommand::Rollback { app, to } => {
+        AppCommand::Rollback { app, to, .. } => {
             let call = Call::new(Method::POST, &["workflows", &app, "$rollback"]).hub_waits(DEPLOY_TIME);
             let active = rest.call(call.json(&json!({ "version": to }))).await?.json()?;
             Ok((format!("{app} now runs version {}", active["version"]), active))
         }
-        AppCommand::Delete { target, yes } => {
-            if !yes {
-                let (counts, _) = status(rest, Some(&target)).await?;
-                progress!("{counts}\n\nThe live runs will be cancelled.");
-                preview::ask()?;
-            }
+        AppCommand::Delete { target, .. } => {
             let call = target.call(Method::DELETE, &[]).hub_waits(DEPLOY_TIME);
             change(rest, call, format!("deleted {target}")).await
         }

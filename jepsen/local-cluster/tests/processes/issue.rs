@@ -98,7 +98,9 @@ impl Issue {
             let value = values.iter().find(|(placeholder, _)| *placeholder == word);
             value.map_or(word, |(_, value)| value).to_owned()
         };
-        let words: Vec<String> = command.split(' ').map(fill).collect();
+        let mut words: Vec<String> = command.split(' ').map(fill).collect();
+        // This stands for the operator's answer at a terminal.
+        words.extend(command.starts_with("cluster retention").then(|| "--yes".to_owned()));
         let identity = std::fs::read(cluster.node(0).folder().join("node.json")).unwrap();
         let identity: Value = serde_json::from_slice(&identity).unwrap();
         loop {

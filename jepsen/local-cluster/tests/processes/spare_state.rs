@@ -41,7 +41,7 @@ fn recover(cluster: &mut LocalCluster) -> std::io::Result<String> {
 
 /// Lets retention delete all but the newest record. Its second round begins after the first round has purged the log.
 pub fn trim_by_retention(cluster: &mut LocalCluster) {
-    cluster.fleetline(&["cluster", "retention", "5s", "1GiB"]).unwrap();
+    cluster.fleetline(&["cluster", "retention", "5s", "1GiB", "--yes"]).unwrap();
     cluster.fleetline(&["stream", "produce", "--count", "3000"]).unwrap();
     for _ in 0..2 {
         let end = offsets(cluster)[0].1;

@@ -79,7 +79,7 @@ impl Registry {
 
     /// Returns whether the named stream is certainly gone now.
     pub async fn delete_stream(&mut self, name: &str) -> bool {
-        let call = Call::new(Method::DELETE, &["hub", "streams", name]);
+        let Ok(call) = Call::new(Method::DELETE, &["hub", "streams", name]).confirmed() else { return false };
         matches!(self.0.ask(call).await, Answer::Done(_) | Answer::Refused(StatusCode::NOT_FOUND))
     }
 

@@ -131,7 +131,11 @@ fn set_limits(bed: &mut Testbed<'_>, place: usize, retention: usize, queued: usi
     let options = ClientOptions { endpoints: vec![node.client.to_string()], ..options };
     complete("the retention changes", async {
         loop {
-            let change = ClusterChange::Retention { time_ms: DAY * 1000, bytes: retention as u64 };
+            let change = ClusterChange::Retention {
+                time_ms: DAY * 1000,
+                bytes: Some(retention as u64),
+                is_confirmed: true,
+            };
             if let Ok(client) = Client::connect(options.clone()).await
                 && client.admin().change(change).await.is_ok()
             {

@@ -355,7 +355,13 @@ impl Testbed<'_> {
     fn outrun_first_node(&mut self, afterwards: usize) -> io::Result<()> {
         self.clients.ledger.lock().retention = Some(RETENTION);
         let end = self.status_of_first_partition(1, "end");
-        self.cluster.fleetline(&["cluster", "retention", "1d", &format!("{}MiB", RETENTION >> 20)])?;
+        self.cluster.fleetline(&[
+            "cluster",
+            "retention",
+            "1d",
+            &format!("{}MiB", RETENTION >> 20),
+            "--yes",
+        ])?;
         self.send_large(2 * RETENTION)?;
         self.clients.send(afterwards);
         self.require("retention deletes records", |bed| bed.status_of_first_partition(1, "start") > end)?;

@@ -98,7 +98,9 @@ pub(super) fn change(wire: proto::Change) -> Result<ClusterChange, ProtocolError
         WireChange::TransferLeader(w) => {
             ClusterChange::TransferLeader { partition: PartitionId(w.partition), to: NodeId(w.to) }
         }
-        WireChange::Retention(w) => ClusterChange::Retention { time_ms: w.time_ms, bytes: w.bytes },
+        WireChange::Retention(w) => {
+            ClusterChange::Retention { time_ms: w.time_ms, bytes: w.bytes, is_confirmed: w.is_confirmed }
+        }
         WireChange::MoveRate(rate) => ClusterChange::MoveRate(rate),
         WireChange::FinishUpgrade(_) => ClusterChange::FinishUpgrade,
         WireChange::Resume(_) => ClusterChange::Resume,
@@ -204,8 +206,8 @@ impl From<ClusterChange> for WireRequest {
             ClusterChange::TransferLeader { partition, to } => {
                 WireChange::TransferLeader(proto::change::TransferLeader { partition: partition.0, to: to.0 })
             }
-            ClusterChange::Retention { time_ms, bytes } => {
-                WireChange::Retention(proto::change::Retention { time_ms, bytes })
+            ClusterChange::Retention { time_ms, bytes, is_confirmed } => {
+                WireChange::Retention(proto::change::Retention { time_ms, bytes, is_confirmed })
             }
             ClusterChange::MoveRate(rate) => WireChange::MoveRate(rate),
             ClusterChange::FinishUpgrade => WireChange::FinishUpgrade(proto::change::FinishUpgrade {}),

@@ -22,6 +22,9 @@ pub struct Report {
     /// The lines that are written for an earlier release, each with its edit. The file was read as if it had these edits.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub outdated: Vec<FileProblem>,
+    /// The data that the changes discard, as one phrase for each item. Only a plan has it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub discards: Vec<String>,
     /// The change at which applying has stopped.
     pub failure: Option<Failure>,
 }

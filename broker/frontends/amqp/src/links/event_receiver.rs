@@ -17,6 +17,7 @@ use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::{Hub, HubError, ReadFrom, ReadReply, StoredBatch};
 use fleetline_hub::visible::{Last, LastEnqueuedCache, is_shown};
+use fleetline_types::streams::{SERVICE_GROUP_REFUSAL, is_service_group};
 use fleetline_types::{Backoff, Offset, PartitionId};
 use futures::future::{AbortHandle, abortable};
 use tokio::time::Instant;
@@ -114,6 +115,9 @@ impl EventReceiver {
         admission
             .authorize(shared, link, path, READ_EVENTS, stream)
             .or_else(|_| admission.authorize(shared, link, address, READ_EVENTS, stream))?;
+        if is_service_group(group) {
+            return Err(Error::new(condition::NOT_ALLOWED, SERVICE_GROUP_REFUSAL));
+        }
         admission.check_receiver_limit(shared)?;
         let filter = attach.source.as_ref().and_then(|source| source.filter);
         let from = start_position::start_of(filter)

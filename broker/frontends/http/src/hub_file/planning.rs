@@ -7,6 +7,7 @@ use bytes::Bytes;
 use fleetline_access::Action;
 use fleetline_hub::http::rest::RestError;
 use fleetline_hub::settings::HubSettings;
+use fleetline_runtime::discards::Consent;
 use fleetline_runtime::ownership::{self, Claim};
 use fleetline_runtime::resources::{Entry, Plan, ResourceError, ResourceResult, Resources, Stored};
 use fleetline_settings::definitions::app_sign_in::{APP_SIGN_IN, unknown_app_warning};
@@ -72,10 +73,16 @@ pub(super) struct Write {
     needs_upload: bool,
 }
 
-pub(super) async fn plan(context: &Context, file: File, writes: bool) -> Result<Planned, RestError> {
+pub(super) async fn plan(
+    context: &Context,
+    file: File,
+    writes: bool,
+    consent: Consent,
+) -> Result<Planned, RestError> {
     let mode = file.mode();
     let plan = Plan {
         principal: context.principal.clone(),
+        consent,
         settings: context.devices.settings(),
         entries: BTreeMap::new(),
         pruned: BTreeMap::new(),

@@ -9,15 +9,17 @@ use fleetline_hub::named_streams::{
     self, ChangeError, Compaction, NamedStream, STREAM_PARTITIONS_DEFAULT, StreamCatalog, StreamConfigs,
     StreamError, StreamRetention,
 };
+use fleetline_runtime::discards::{Consent, DiscardCheck, Discards};
 use fleetline_runtime::resources::{
     Entry, Listing, Plan, Problem, ResourceError, ResourceKind, ResourceResult, Resources, Stored,
 };
+use fleetline_settings::definitions::retention::RETENTION;
 use fleetline_settings::hub_file::messaging::STREAMS;
 use serde_json::{Value, json};
 
 use crate::streams_api::READY_TIMEOUT;
 
-pub(super) struct Streams(pub(super) Arc<dyn Cluster>);
+pub(super) struct Streams(pub(super) Arc<dyn Cluster>, pub(super) DiscardCheck);
 
 fn describe(partitions: u32, retention: StreamRetention, is_compacted: bool) -> Value {
     let mut value = json!({ "partitions": partitions, "keepAll": retention.keep_all });
@@ -109,6 +111,12 @@ impl Resources for Streams {
             return Err(ResourceError::invalid("partitions", text));
         }
         retention(entry).check().map_err(|error| failed(error.into()))?;
+        let stream = self.0.hub().streams().get(entry.name).cloned();
+        if let Some(stream) = stream.filter(|_| plan.consent == Consent::Missing) {
+            let hub = plan.settings.get(&RETENTION);
+            let discards = self.1.of_stream_change(&stream, retention(entry), is_compacted(entry), hub).await;
+            plan.note_discards(&STREAMS, entry.name, discards);
+        }
         Ok(describe(count, retention(entry), is_compacted(entry)))
     }
 
@@ -139,6 +147,11 @@ impl Resources for Streams {
         let created = named_streams::create_configured(&*self.0, name, count, wanted, &configs).await;
         named_streams::wait_until_ready(&*self.0, &created.map_err(failed)?, READY_TIMEOUT).await;
         Ok(())
+    }
+
+    async fn discards_of_deletion(&self, name: &str) -> ResourceResult<Discards> {
+        let Some(stream) = self.0.hub().streams().get(name).cloned() else { return Ok(Discards::default()) };
+        Ok(self.1.of_stream_deletion(&stream).await)
     }
 
     async fn delete(&self, name: &str, _current: &Stored) -> ResourceResult<()> {

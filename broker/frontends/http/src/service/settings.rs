@@ -11,6 +11,7 @@ use fleetline_hub::http::rest::RestError;
 use fleetline_hub::stream::HubError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_iothub::model::{IfMatch, from_object, parse_if_match};
+use fleetline_runtime::discards::Consent;
 use fleetline_runtime::ownership;
 use fleetline_settings::definitions::policies::POLICIES;
 use fleetline_settings::{Problem, SETTINGS, Setting, hub_file};
@@ -85,6 +86,7 @@ async fn replace(call: &Call, setting: &Setting, mut value: Value) -> Answer {
     if expected != call.settings.version(setting) {
         return Err(outdated());
     }
+    Consent::of(&call.headers).check(call.context.discards.of_setting(setting, &current, &value)).await?;
     call.audited_details().set(|| change.audit_details(&call.settings, setting, &value));
     let stored = setting_change::to_store(&**call.hub(), &call.settings, setting, &value);
     store(call, setting, stored.map_err(RestError::invalid)?, expected).await?;

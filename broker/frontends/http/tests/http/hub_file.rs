@@ -18,9 +18,10 @@ use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
 
 pub fn world() -> World {
     let mut world = World::new();
+    let discards = world.discards();
     let mounts = &mut Arc::get_mut(&mut world.context).unwrap().mounts;
-    mounts.push(StreamsApi::new(world.hub.node(1)));
-    mounts.push(HubFileApi::new(world.hub.node(1), Vec::new(), HubFileOptions::default()));
+    mounts.push(StreamsApi::new(world.hub.node(1), discards.clone()));
+    mounts.push(HubFileApi::new(world.hub.node(1), Vec::new(), discards, HubFileOptions::default()));
     world
 }
 
@@ -243,7 +244,7 @@ async fn a_running_file_stops_when_its_key_address_or_permission_is_revoked() {
 async fn a_running_file_stops_when_its_node_loses_the_settings_lease() {
     let mut world = World::new();
     // Each handle of a node has its own settings lease.
-    let api = HubFileApi::new(world.node.clone(), Vec::new(), HubFileOptions::default());
+    let api = HubFileApi::new(world.node.clone(), Vec::new(), world.discards(), HubFileOptions::default());
     Arc::get_mut(&mut world.context).unwrap().mounts.push(api);
     let sections = json!({ "streams": { "alarms": { "partitions": 1 } }, "devices": { "late": null } });
     world.hub.asks.next(Fate::done());

@@ -15,7 +15,8 @@ use crate::integration::world::{DEVICE_KEY, POLICY_KEY, VERSION, World};
 
 fn world() -> World {
     let mut world = World::new();
-    Arc::get_mut(&mut world.context).unwrap().mounts.push(StreamsApi::new(world.node.clone()));
+    let streams = StreamsApi::new(world.node.clone(), world.discards());
+    Arc::get_mut(&mut world.context).unwrap().mounts.push(streams);
     world
 }
 

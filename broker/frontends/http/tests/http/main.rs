@@ -7,6 +7,7 @@ mod client;
 mod deletions;
 mod device_scopes;
 mod digital_twins;
+mod discards;
 mod events;
 mod gated_store;
 mod hostile;

@@ -14,10 +14,10 @@ use crate::integration::world::World;
 async fn the_manual_has_all_routes() {
     let world = World::new();
     let node_queries = NodeQueries::new(world.hub.node(1));
-    let streams = StreamsApi::new(world.hub.node(1));
+    let streams = StreamsApi::new(world.hub.node(1), world.discards());
     let groups = ConsumerGroupsApi::new(world.hub.node(1));
     let losses = LossReport::new(world.hub.node(1), Default::default());
-    let hub_file = HubFileApi::new(world.hub.node(1), Vec::new(), Default::default());
+    let hub_file = HubFileApi::new(world.hub.node(1), Vec::new(), world.discards(), Default::default());
     check_routes(
         "hub",
         routes()

@@ -12,7 +12,8 @@ const ALARMS: &str = "/hub/streams/alarms";
 
 fn world() -> World {
     let mut world = World::new();
-    Arc::get_mut(&mut world.context).unwrap().mounts.push(StreamsApi::new(world.hub.node(1)));
+    let streams = StreamsApi::new(world.hub.node(1), world.discards());
+    Arc::get_mut(&mut world.context).unwrap().mounts.push(streams);
     world
 }
 
@@ -35,7 +36,7 @@ async fn a_stream_is_created_changed_and_deleted() {
     assert_eq!(retention("PATCH", r#"{"retentionMs":null}"#).await, json!([null, 2_000_000, false]));
     assert_eq!(retention("PUT", "\u{feff}{\"keepAll\":true}\r\n").await, json!([null, null, true]));
 
-    assert_eq!(world.owner("DELETE", ALARMS, &[], "").await.status, 204);
+    assert_eq!(world.owner("DELETE", ALARMS, &["fleetline-confirm: discard"], "").await.status, 204);
     for method in ["GET", "PATCH", "DELETE"] {
         assert_eq!(world.owner(method, ALARMS, &[], "").await.status, 404, "{method}");
     }

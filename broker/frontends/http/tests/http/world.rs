@@ -14,6 +14,7 @@ use fleetline_hub::http::mount::PeerInfo;
 use fleetline_hub::memory::{MemoryHub, MemoryNode, MemoryOptions};
 use fleetline_hub::settings::HubSettings;
 use fleetline_iothub::sas::{SasKey, generate_token};
+use fleetline_runtime::discards::DiscardCheck;
 use futures::FutureExt;
 use object_store::ObjectStore;
 use object_store::memory::InMemory;
@@ -73,9 +74,15 @@ impl World {
             websocket: Arc::new(|stream| echo(stream).boxed()),
             amqp_websocket: Some(Arc::new(|stream| greet(stream).boxed())),
             mounts: Vec::new(),
+            discards: DiscardCheck::new(node.clone(), Vec::new()),
             limits,
         };
         World { hub, node, context: Arc::new(context), connections, _ingest: tasks }
+    }
+
+    /// The check of discarded data, for the services that a test mounts.
+    pub fn discards(&self) -> DiscardCheck {
+        self.context.discards.clone()
     }
 
     /// A new connection.

@@ -16,6 +16,7 @@ use fleetline_kafka::{
     SyncGroupResponse, TopicResult,
 };
 use fleetline_types::PartitionId;
+use fleetline_types::streams::{SERVICE_GROUP_REFUSAL, is_service_group};
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 
@@ -132,6 +133,10 @@ impl Groups {
         request: Request,
     ) -> Outcome {
         self.check(caller, group)?;
+        // The offsets that an earlier release has stored under such a name can still be read and deleted.
+        if is_service_group(group) && matches!(request, Request::JoinGroup(_) | Request::OffsetCommit(_)) {
+            return Err(refuse(group, ErrorCode::INVALID_GROUP_ID, &format_args!("{SERVICE_GROUP_REFUSAL}")));
+        }
         let sender = Sender {
             host: caller.host.to_owned(),
             policy: caller.policy.to_owned(),

@@ -9,6 +9,7 @@ use fleetline_hub::devices::connections::Connections;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::devices::ingest::{Ingest, IngestOptions};
 use fleetline_hub::http::mount::{HttpMount, PeerInfo};
+use fleetline_runtime::discards::DiscardCheck;
 use futures::FutureExt;
 use http::Method;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -35,6 +36,7 @@ async fn exchange_in_two_parts(
         websocket: Arc::new(|_| async {}.boxed()),
         amqp_websocket: None,
         mounts: vec![world.console.clone()],
+        discards: DiscardCheck::new(world.hub.node(1), Vec::new()),
         limits: HttpLimits::default(),
     };
     let peer = PeerInfo {

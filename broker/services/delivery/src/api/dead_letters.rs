@@ -7,6 +7,7 @@ use fleetline_access::{Action, Resource};
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult, json_response};
 use fleetline_hub::viewer::Viewer;
 use fleetline_routes::{Origin, Output};
+use fleetline_runtime::discards::Consent;
 use fleetline_types::utc::format_time;
 use http::StatusCode;
 use serde::Deserialize;
@@ -157,6 +158,10 @@ pub(super) async fn resend(delivery: Arc<Delivery>, mut request: RestRequest) ->
 pub(super) async fn delete(delivery: Arc<Delivery>, mut request: RestRequest) -> RestResult {
     let outbox = delivery.named_outbox(request.params.get("name")).await?;
     let chosen = read_choice(&mut request).await?;
+    // A list of IDs says exactly what it deletes.
+    if chosen.is_none() {
+        Consent::of(&request.headers).check(delivery.discards_of_letters(outbox.name())).await?;
+    }
     apply(&delivery, &outbox, resend::Action::Delete, chosen.as_ref()).await
 }
 

@@ -8,6 +8,7 @@ use fleetline_hub::outbound;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_routes::Window;
 use fleetline_routes::setting::ROUTING;
+use fleetline_runtime::discards::Consent;
 use fleetline_runtime::lag::Lag;
 use fleetline_types::utc::format_time;
 use fleetline_types::{Offset, TimestampMs};
@@ -55,7 +56,9 @@ pub(super) async fn replay(delivery: Arc<Delivery>, mut request: RestRequest) ->
 
 /// `POST /hub/routing/endpoints/{name}/discard`.
 pub(super) async fn discard(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
-    restart(&delivery, request.params.get("name"), None).await
+    let endpoint = delivery.named_endpoint(request.params.get("name")).await?;
+    Consent::of(&request.headers).check(delivery.discards_of_jump(&endpoint.name)).await?;
+    restart(&delivery, &endpoint.name, None).await
 }
 
 /// Starts a new generation of an endpoint. Without a replay it starts now, and so passes over the backlog.

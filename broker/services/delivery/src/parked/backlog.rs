@@ -72,6 +72,16 @@ pub(crate) async fn stored_ranges(
     Ok(stored.into_iter().map(|entry| (entry.value.sender, entry.value.offset..entry.value.end)).collect())
 }
 
+/// The messages in the stored backlogs of all owners whose keys start with `prefix`.
+pub(crate) async fn waiting_messages(
+    devices: &dyn DeviceHub,
+    prefix: &str,
+    partition: PartitionId,
+) -> Result<u64, HubError> {
+    let stored = BACKLOGS.scan(devices, partition, prefix).all().await.map_err(hub_error)?;
+    Ok(stored.iter().map(|entry| entry.value.messages).sum())
+}
+
 /// Converts the offsets in a document after a restore.
 pub(crate) fn after_restore(value: &Bytes, partition: PartitionId, offsets: &dyn Offsets) -> Option<Bytes> {
     let mut backlog = CODEC.decode(value.clone()).ok()?;

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use fleetline_access::Action;
 use fleetline_bindings::blob_store::BlobRef;
 use fleetline_hub::http::rest::RestError;
+use fleetline_runtime::discards::{Consent, Discards};
 use fleetline_runtime::resources::{
     Entry, Listing, Plan, ResourceError, ResourceKind, ResourceResult, Resources, Stored, parse,
 };
@@ -185,13 +186,13 @@ impl Deployer {
         load(core, Candidate { app, folder, settings, disabled, change, previous }, hubs).await
     }
 
-    /// Applies an entry. With an archive, it deploys a new version.
+    /// Applies an entry. With an archive, it deploys a new version. The plan has checked what that discards.
     async fn apply(&self, app: &str, wanted: &Wanted, upload: Option<BlobRef>) -> Result<(), FunctionsError> {
         let core = &self.core;
         let conflict = || FunctionsError::Conflict(app.to_owned());
         if let Some(upload) = upload {
             let archive = ArchiveFile::download(&*core.devices, app, &upload, &core.options.scratch).await?;
-            self.deploy_edited(app, archive, wanted.deployment(), &|manifest| {
+            self.deploy_edited(app, archive, wanted.deployment(), Consent::Given, &|manifest| {
                 wanted.edit_for_deployment(manifest)
             })
             .await?;
@@ -214,7 +215,7 @@ impl Deployer {
                 };
                 self.store.change(app, disable, &[]).await?;
             }
-            self.set_settings(app, settings.clone()).await?;
+            self.set_settings(app, settings.clone(), Consent::Given).await?;
         }
         let change = |before: Option<Manifest>| {
             let mut manifest = before.ok_or_else(conflict)?;
@@ -288,6 +289,11 @@ impl Resources for Deployer {
                 let loading = self.load(entry.name, &archive, &manifest, change, previous, plan);
                 let loaded = loading.await.map_err(failed)?;
                 plan.warn(&FUNCTION_APPS, entry.name, loaded.warnings);
+                if plan.consent == Consent::Missing {
+                    let discards =
+                        self.discards_of_change(entry.name, &before, &loaded.stored, &manifest.settings);
+                    plan.note_discards(&FUNCTION_APPS, entry.name, discards.await);
+                }
                 stored = Some(loaded.stored);
             }
         }
@@ -311,6 +317,10 @@ impl Resources for Deployer {
             Some(wanted.upload().ok_or_else(|| failed(FunctionsError::Conflict(entry.name.to_owned())))?)
         };
         self.apply(entry.name, &wanted, upload).await.map_err(failed)
+    }
+
+    async fn discards_of_deletion(&self, name: &str) -> ResourceResult<Discards> {
+        Ok(self.discards_of_app(name).await)
     }
 
     async fn delete(&self, name: &str, _current: &Stored) -> ResourceResult<()> {

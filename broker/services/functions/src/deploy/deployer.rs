@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_bindings::blob_store::BlobRef;
+use fleetline_runtime::discards::Consent;
 use fleetline_worker::LogLevel;
 use futures::StreamExt;
 
@@ -15,7 +16,7 @@ use super::first_streams::note_first_streams;
 use super::loading::{Candidate, load};
 use super::removal::Remover;
 use super::retention::Retention;
-use super::{former_readers, group_reservations, keys, setting_changes, warnings};
+use super::{former_readers, group_reservations, keys, setting_changes};
 use crate::change::Change;
 use crate::context::Core;
 use crate::error::FunctionsError;
@@ -39,7 +40,7 @@ pub(crate) struct Deployed {
     pub(crate) version: u64,
     /// The enabled functions that can't run, with the reasons.
     pub(crate) broken: BTreeMap<String, String>,
-    /// What the operator should know about the change, such as a backlog that stays behind.
+    /// What the operator should know about the change.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -63,7 +64,7 @@ impl Deployer {
         let pieces = futures::stream::iter([Ok::<_, FunctionsError>(archive)]).boxed();
         let archive =
             ArchiveFile::receive(&options.scratch, options.archive_bytes_max as u64, pieces).await?;
-        Ok(self.deploy_file(app, archive, added, false).await?.version)
+        Ok(self.deploy_file(app, archive, added, false, Consent::Given).await?.version)
     }
 
     /// Like [`Deployer::deploy`], for an archive in a file. For `is_forced`, see [`Change::ForcedDeployment`].
@@ -73,10 +74,12 @@ impl Deployer {
         archive: ArchiveFile,
         added: BTreeMap<String, String>,
         is_forced: bool,
+        consent: Consent,
     ) -> Result<Deployed, FunctionsError> {
         former_rules::refuse_removed(&added)?;
         let change = if is_forced { Change::ForcedDeployment } else { Change::Deployment };
-        self.deploy_edited(app, archive, change, &|manifest| manifest.settings.extend(added.clone())).await
+        self.deploy_edited(app, archive, change, consent, &|manifest| manifest.settings.extend(added.clone()))
+            .await
     }
 
     /// Deploys an archive, and applies `edit` to the app's manifest in the same change.
@@ -85,12 +88,16 @@ impl Deployer {
         app: &str,
         mut archive: ArchiveFile,
         change: Change,
+        consent: Consent,
         edit: &(dyn Fn(&mut Manifest) + Sync),
     ) -> Result<Deployed, FunctionsError> {
         check_name(app)?;
         let _deploying = self.store.deploying.lock().await;
-        let outcome = self.add_version(app, &mut archive, change, edit).await;
-        if matches!(outcome, Err(FunctionsError::Invalid(_) | FunctionsError::Worker(_))) {
+        let outcome = self.add_version(app, &mut archive, change, consent, edit).await;
+        if matches!(
+            outcome,
+            Err(FunctionsError::Invalid(_) | FunctionsError::Worker(_) | FunctionsError::Unconfirmed(_))
+        ) {
             unpacked::discard(&self.core, &archive.sha256).await;
         }
         outcome
@@ -101,6 +108,7 @@ impl Deployer {
         app: &str,
         archive: &mut ArchiveFile,
         change: Change,
+        consent: Consent,
         edit: &(dyn Fn(&mut Manifest) + Sync),
     ) -> Result<Deployed, FunctionsError> {
         let options = &self.core.options;
@@ -138,8 +146,8 @@ impl Deployer {
         loaded.stored.former_readers =
             former_readers::after_change(&self.core, &self.store, app, &found, &loaded.stored, settings)
                 .await?;
-        let left = warnings::of_change(&self.core, &self.store, app, &found, &loaded.stored, settings).await;
-        let warnings = [std::mem::take(&mut loaded.warnings), left].concat();
+        consent.check(self.discards_of_change(app, &found, &loaded.stored, settings)).await?;
+        let warnings = std::mem::take(&mut loaded.warnings);
         let retention = Retention::plan(&self.core, &self.store, app, &found, &mut loaded).await?;
         let devices = self.core.devices.as_ref();
         let metadata = APP_BLOBS.put(devices, &loaded.stored.encode()?).await?;
@@ -182,7 +190,7 @@ impl Deployer {
         let after = self.activate(app, &loaded.stored, &change, &blobs).await?;
         let version = after.active;
         self.remover.forget_left(app, functions, after);
-        warnings::log(&self.core, app, &warnings);
+        log_warnings(&self.core, app, &warnings);
         Ok(Deployed { version, broken: loaded.broken, warnings })
     }
 
@@ -215,8 +223,13 @@ impl Deployer {
     }
 
     /// Makes another version the active one, with the settings that came with its deployment. Returns the warnings.
-    pub(crate) async fn rollback(&self, app: &str, number: u64) -> Result<Vec<String>, FunctionsError> {
-        self.again(app, Some(number), None).await
+    pub(crate) async fn rollback(
+        &self,
+        app: &str,
+        number: u64,
+        consent: Consent,
+    ) -> Result<Vec<String>, FunctionsError> {
+        self.again(app, Some(number), None, consent).await
     }
 
     /// An app's settings.
@@ -229,6 +242,7 @@ impl Deployer {
         &self,
         app: &str,
         settings: BTreeMap<String, String>,
+        consent: Consent,
     ) -> Result<Vec<String>, FunctionsError> {
         check_settings(&settings)?;
         former_rules::refuse_removed(&settings)?;
@@ -236,12 +250,12 @@ impl Deployer {
         if settings == self.settings(app)? {
             return Ok(Vec::new());
         }
-        self.again(app, None, Some(settings)).await
+        self.again(app, None, Some(settings), consent).await
     }
 
     /// Replaces the app's workers on all nodes, as a change of its settings does. Returns the warnings.
-    pub(crate) async fn restart(&self, app: &str) -> Result<Vec<String>, FunctionsError> {
-        self.again(app, None, None).await
+    pub(crate) async fn restart(&self, app: &str, consent: Consent) -> Result<Vec<String>, FunctionsError> {
+        self.again(app, None, None, consent).await
     }
 
     /// Discovers a version's functions again, and activates it with these settings. An argument that is `None` keeps
@@ -251,15 +265,16 @@ impl Deployer {
         app: &str,
         number: Option<u64>,
         settings: Option<BTreeMap<String, String>>,
+        consent: Consent,
     ) -> Result<Vec<String>, FunctionsError> {
         let _deploying = self.store.deploying.lock().await;
         for _ in 1..REINDEX_ATTEMPTS {
-            match self.try_again(app, number, settings.as_ref()).await {
+            match self.try_again(app, number, settings.as_ref(), consent).await {
                 Err(FunctionsError::Conflict(_)) => {}
                 outcome => return outcome,
             }
         }
-        self.try_again(app, number, settings.as_ref()).await
+        self.try_again(app, number, settings.as_ref(), consent).await
     }
 
     async fn try_again(
@@ -267,6 +282,7 @@ impl Deployer {
         app: &str,
         number: Option<u64>,
         settings: Option<&BTreeMap<String, String>>,
+        consent: Consent,
     ) -> Result<Vec<String>, FunctionsError> {
         let found = self.store.manifest(app)?;
         let wanted = number.unwrap_or(found.active);
@@ -292,8 +308,8 @@ impl Deployer {
         note_first_streams(&self.core, &self.store, app, &mut loaded.stored, &used).await?;
         loaded.stored.former_readers =
             former_readers::after_change(&self.core, &self.store, app, &found, &loaded.stored, &used).await?;
-        let left = warnings::of_change(&self.core, &self.store, app, &found, &loaded.stored, &used).await;
-        let warnings = [std::mem::take(&mut loaded.warnings), left].concat();
+        consent.check(self.discards_of_change(app, &found, &loaded.stored, &used)).await?;
+        let warnings = std::mem::take(&mut loaded.warnings);
         let metadata = APP_BLOBS.put(devices, &loaded.stored.encode()?).await?;
         let names = loaded.function_names();
         let change = |before: Option<Manifest>| {
@@ -319,7 +335,7 @@ impl Deployer {
                 self.core.say(app, "", LogLevel::Information, text);
             }
         }
-        warnings::log(&self.core, app, &warnings);
+        log_warnings(&self.core, app, &warnings);
         Ok(warnings)
     }
 
@@ -344,6 +360,14 @@ impl Deployer {
             Ok(Some(manifest))
         };
         self.store.change(app, change, &[]).await.map(drop)
+    }
+}
+
+/// Logs the warnings of a change that has taken effect. The node's log gets them too, because the app's log is only in memory.
+fn log_warnings(core: &Core, app: &str, warnings: &[String]) {
+    for warning in warnings {
+        tracing::warn!(app, ?warning, "a change of a function app needs attention");
+        core.say(app, "", LogLevel::Warning, warning.as_str());
     }
 }
 

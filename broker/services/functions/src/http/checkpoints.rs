@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fleetline_hub::http::rest::RestError;
 use fleetline_runtime::consumer_groups::ChangeError;
+use fleetline_runtime::discards::Consent;
 use fleetline_runtime::retry::Retry;
 use http::StatusCode;
 use serde_json::Value as Json;
@@ -27,6 +28,7 @@ pub(super) async fn move_checkpoints(
     apps: &HostedApps,
     (app, function): (&str, &str),
     request: &[u8],
+    consent: Consent,
 ) -> Result<Json, RestError> {
     core.devices.latest_settings().await?;
     let timeout = LOAD_TIMEOUT + core.options.revoke_grace + core.options.session_timeout;
@@ -47,6 +49,7 @@ pub(super) async fn move_checkpoints(
                     );
                     return Err(RestError::new(StatusCode::CONFLICT, text));
                 }
+                consent.check(reader.discards_of_move(request)).await?;
                 match reader.move_checkpoints(request).await {
                     Err(in_use @ ChangeError::InUse(_)) => RestError::from(in_use),
                     outcome => return outcome.map_err(RestError::from),

@@ -16,6 +16,7 @@ use fleetline_hub::http::rest::{
     Endpoint, RestApi, RestError, RestRequest, RestResult, from_json, json_response,
 };
 use fleetline_iothub::model::json_text;
+use fleetline_runtime::discards::Consent;
 use futures::StreamExt;
 use http::StatusCode;
 use http_body_util::{BodyExt, StreamBody};
@@ -216,11 +217,11 @@ impl Management {
         let upload = UPLOADS.acquire().await;
         let archive = self.receive(&request, body).await?;
         let app = self.app_to_change(&request)?;
-        let name = app.to_owned();
+        let (name, consent) = (app.to_owned(), Consent::of(&request.headers));
         // A task finishes even if the caller disconnects, so it leaves no half-stored archive in the cluster.
         let deploying = tokio::spawn(async move {
             let _upload = upload;
-            self.deployer.deploy_file(&name, archive, settings, is_forced).await
+            self.deployer.deploy_file(&name, archive, settings, is_forced, consent).await
         });
         let Deployed { version, broken, warnings } =
             deploying.await.map_err(|error| RestError::internal(error.to_string()))??;
@@ -274,7 +275,10 @@ impl Management {
     }
 
     async fn delete(self: Arc<Self>, request: RestRequest) -> RestResult {
-        self.deployer.remover.delete(request.params.get("app")).await?;
+        let app = request.params.get("app");
+        self.core.devices.latest_settings().await?;
+        Consent::of(&request.headers).check(self.deployer.discards_of_app(app)).await?;
+        self.deployer.remover.delete(app).await?;
         Ok(empty(StatusCode::NO_CONTENT))
     }
 
@@ -286,13 +290,13 @@ impl Management {
         let number = wanted.version.or_else(|| manifest.previous()).ok_or_else(|| {
             RestError::not_found(format!("there is no version of app {app} before the active one"))
         })?;
-        let warnings = self.deployer.rollback(app, number).await?;
+        let warnings = self.deployer.rollback(app, number, Consent::of(&request.headers)).await?;
         Ok(json_response(StatusCode::OK, &active_version(app, number, &warnings)))
     }
 
     async fn restart(self: Arc<Self>, request: RestRequest) -> RestResult {
         let app = self.app_to_change(&request)?;
-        let warnings = self.deployer.restart(app).await?;
+        let warnings = self.deployer.restart(app, Consent::of(&request.headers)).await?;
         Ok(json_response(StatusCode::OK, &active_version(app, self.store.manifest(app)?.active, &warnings)))
     }
 
@@ -304,7 +308,10 @@ impl Management {
     async fn set_settings(self: Arc<Self>, mut request: RestRequest) -> RestResult {
         let settings: BTreeMap<String, String> = parse(&self.body(&mut request).await?)?;
         let wants_warnings = request.query.flag("warnings")?.unwrap_or(false);
-        let warnings = self.deployer.set_settings(self.app_to_change(&request)?, settings).await?;
+        let warnings = self
+            .deployer
+            .set_settings(self.app_to_change(&request)?, settings, Consent::of(&request.headers))
+            .await?;
         if wants_warnings {
             Ok(json_response(StatusCode::OK, &json!({ "warnings": warnings })))
         } else {
@@ -348,8 +355,14 @@ impl Management {
     async fn move_checkpoints(self: Arc<Self>, mut request: RestRequest) -> RestResult {
         let body = self.body(&mut request).await?;
         let names = (self.app_to_change(&request)?, request.params.get("function"));
-        let moved =
-            checkpoints::move_checkpoints(&self.core, &self.store, &self.apps, names, json_text(&body));
+        let moved = checkpoints::move_checkpoints(
+            &self.core,
+            &self.store,
+            &self.apps,
+            names,
+            json_text(&body),
+            Consent::of(&request.headers),
+        );
         Ok(json_response(StatusCode::OK, &moved.await?))
     }
 

@@ -20,6 +20,7 @@ impl From<FunctionsError> for RestError {
         match error {
             FunctionsError::NotFound(_) => RestError::not_found(text).with_cause(Cause::NoSuchApp),
             FunctionsError::Invalid(_) | FunctionsError::Worker(_) => RestError::invalid(text),
+            FunctionsError::Unconfirmed(refusal) => refusal.into(),
             FunctionsError::TooLarge(_) => RestError::too_large(text),
             FunctionsError::Conflict(_) => RestError::new(StatusCode::CONFLICT, text),
             FunctionsError::Hub(HubError::Invalid(_)) => RestError::invalid(text),

@@ -30,8 +30,19 @@ const GROUP: &str = "$fn-app-f";
 const LETTERS: &str = "/routing/endpoints/function:app.f/dead-letters";
 const DOCUMENTS: &str = "route/parked/function:app.f/";
 
-/// Sends a request as `iothubowner`, and returns the status and the body.
+/// Sends a request as `iothubowner`, and returns the status and the body. The request may discard data.
 pub async fn request(mount: Arc<dyn HttpMount>, method: &str, target: &str, body: &Json) -> (u16, Json) {
+    request_with(mount, method, target, "fleetline-confirm: discard\r\n", body).await
+}
+
+/// Like [`request`], with these header lines in place of the confirmation.
+pub async fn request_with(
+    mount: Arc<dyn HttpMount>,
+    method: &str,
+    target: &str,
+    headers: &str,
+    body: &Json,
+) -> (u16, Json) {
     let address = "127.0.0.1:1".parse().unwrap();
     let peer = PeerInfo { address, certificate: None, chained: Arc::new(|_| false) };
     let answer = move |request| mount.clone().answer(request, peer.clone()).map(Ok::<_, Infallible>);
@@ -39,7 +50,7 @@ pub async fn request(mount: Arc<dyn HttpMount>, method: &str, target: &str, body
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let length = body.len();
     let request = format!(
-        "{method} {target} HTTP/1.0\r\nauthorization: {token}\r\ncontent-length: {length}\r\n\r\n{body}"
+        "{method} {target} HTTP/1.0\r\n{headers}authorization: {token}\r\ncontent-length: {length}\r\n\r\n{body}"
     );
     let (mut client, server) = tokio::io::duplex(1 << 20);
     client.write_all(request.as_bytes()).await.unwrap();

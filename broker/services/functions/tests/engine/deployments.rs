@@ -6,12 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::named_streams::{self, StreamRetention};
+use fleetline_runtime::discards::Consent;
 use fleetline_worker::{FunctionError, InvocationResult, Outcome};
+use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
-use super::dead_letters::request;
+use super::dead_letters::{request, request_with};
 use super::external::status_with;
 use super::fakes::{Handler, Rig, handler, outputs};
+use crate::error::FunctionsError;
+use crate::storage::archive_file::ArchiveFile;
 
 const GROUP: &str = "$fn-app-f";
 
@@ -188,31 +192,52 @@ async fn a_new_stream_does_not_take_over_a_trigger() {
     assert_eq!(rig.workers.bodies(), ["1"]);
 }
 
-async fn log_text(rig: &Rig) -> String {
-    let lines = rig.services[0].logs("app", None, 100).await.unwrap();
-    lines.into_iter().map(|line| line.message).collect::<Vec<_>>().join("\n")
+/// Deploys without a confirmation.
+async fn try_deploy(rig: &Rig, functions: &Json) -> Result<(), String> {
+    let deployer = &rig.services[0].deployer;
+    let pieces = futures::stream::iter([Ok::<_, FunctionsError>(rig.archive(functions, &json!({})))]).boxed();
+    let archive = ArchiveFile::receive(&deployer.core.options.scratch, 1 << 20, pieces).await.unwrap();
+    let deployed = deployer.deploy_file("app", archive, BTreeMap::new(), false, Consent::Missing).await;
+    deployed.map(drop).map_err(|error| error.to_string())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_trigger_that_moves_or_is_renamed_reports_its_backlog() {
-    // The function never finishes a record, so its checkpoint stays at the start.
-    let rig = rig_with(Arc::new(|_, _, _| Box::pin(std::future::pending())));
+async fn a_change_that_abandons_a_backlog_needs_a_confirmation() {
+    const REFUSAL: &str = "this change would discard up to 2 waiting messages of the function app/f";
+    let rig = rig();
     named_streams::create(rig.world.node(1).as_ref(), "other", 1, StreamRetention::default()).await.unwrap();
-    ["1", "2"].into_iter().for_each(|body| rig.world.send("d", body));
-    deploy(&rig, &reader(""), &[]).await.unwrap();
-    rig.world.until(|| rig.workers.bodies().len() == 1 && rig.world.end(0) == 2).await;
-    deploy(&rig, &reader(""), &[("AzureWebJobs.f.Disabled", "true")]).await.unwrap();
-    assert!(!log_text(&rig).await.contains("unprocessed"));
-
     deploy(&rig, &reader("other"), &[]).await.unwrap();
-    let moved = r#"f moves from the event hub "messages/events" to "other", and leaves up to 2 unprocessed"#;
-    assert!(log_text(&rig).await.contains(moved));
+    try_deploy(&rig, &reader("")).await.expect("the function has no backlog");
+    deploy(&rig, &reader(""), &[("AzureWebJobs.f.Disabled", "true")]).await.unwrap();
+    let unconfirmed = async |method: &str, target: &str, body: Json| {
+        let (status, body) = request_with(rig.services[0].http.clone(), method, target, "", &body).await;
+        (status, body["error"].as_str().is_some_and(|text| text.starts_with(REFUSAL)))
+    };
+    let move_to =
+        async |to: &str| unconfirmed("PATCH", "/hub/functions/app/f/checkpoints", json!({ "to": to })).await;
+    // The request returns when the function has stopped.
+    assert_eq!(move_to("latest").await, (200, false));
+    ["1", "2"].into_iter().for_each(|body| rig.world.send("d", body));
+    try_deploy(&rig, &reader("")).await.expect("the function keeps its backlog");
 
-    rig.services[0].rollback("app", 2).await.unwrap();
+    let before = manifest(&rig);
     let mut renamed = reader("");
     renamed[0]["name"] = "g".into();
-    deploy(&rig, &renamed, &[]).await.unwrap();
-    assert!(log_text(&rig).await.contains(r#"in the group "$fn-app-f", and leaves up to 2 unprocessed"#));
+    for functions in [reader("other"), renamed] {
+        assert_eq!(try_deploy(&rig, &functions).await, Err(REFUSAL.to_owned()), "{functions}");
+    }
+    let refusals = tokio::join!(
+        unconfirmed("POST", "/functions/apps/app/rollback", json!({ "version": 1 })),
+        unconfirmed("DELETE", "/functions/apps/app", Json::Null),
+        move_to("latest"),
+    );
+    assert_eq!(refusals, ((409, true), (409, true), (409, true)));
+    assert_eq!(manifest(&rig), before);
+    assert_eq!(move_to("earliest").await, (200, false));
+    assert_eq!(
+        request(rig.services[0].http.clone(), "DELETE", "/functions/apps/app", &Json::Null).await.0,
+        204
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

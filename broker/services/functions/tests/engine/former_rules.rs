@@ -6,6 +6,7 @@ use fleetline_access::Principal;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::named_streams::{self, StreamRetention};
 use fleetline_runtime::Service;
+use fleetline_runtime::discards::Consent;
 use fleetline_runtime::resources::{Entry, Plan, Resources};
 use fleetline_settings::hub_file::apps::FUNCTION_APPS;
 use fleetline_settings::{hub_file, migration};
@@ -57,7 +58,7 @@ async fn deploy(rig: &Rig, functions: &Json, pairs: &[(&str, &str)], is_forced: 
     let deployer = &rig.services[0].deployer;
     let pieces = futures::stream::iter([Ok::<_, FunctionsError>(rig.archive(functions, &json!({})))]).boxed();
     let archive = ArchiveFile::receive(&deployer.core.options.scratch, 1 << 20, pieces).await.unwrap();
-    let deployed = deployer.deploy_file("app", archive, settings(pairs), is_forced).await;
+    let deployed = deployer.deploy_file("app", archive, settings(pairs), is_forced, Consent::Given).await;
     deployed.map(drop).map_err(|error| error.to_string())
 }
 
@@ -69,6 +70,7 @@ async fn apply(rig: &Rig, functions: &Json, mut value: Json) {
     let current = apps.read("app").await.unwrap();
     let plan = Plan {
         principal: Principal::Anonymous,
+        consent: Consent::Given,
         settings: apps.core.devices.settings(),
         entries: BTreeMap::new(),
         pruned: BTreeMap::new(),

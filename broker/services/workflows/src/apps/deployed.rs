@@ -1,10 +1,11 @@
 //! Deployed apps and workflows, compiled and immutable. A change of an app replaces its [`App`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fleetline_hub::http::rest::RestError;
-use fleetline_workflow::connectors::Connection;
+use fleetline_topics::matching::overlap;
+use fleetline_workflow::connectors::{Connection, HubTrigger};
 use fleetline_workflow::{Bindings, Trigger, TriggerKind, check};
 use http::StatusCode;
 
@@ -12,7 +13,7 @@ use super::access_control::AccessControl;
 use super::manifest::{Manifest, WorkflowState, find, internal, not_found};
 use super::package::Package;
 use super::signed_urls::Urls;
-use super::sources::Reading;
+use super::sources::{Reading, Source};
 
 /// All apps, as far as this node has loaded them.
 #[derive(Clone, Default)]
@@ -108,9 +109,37 @@ impl App {
         let triggers = workflow.compiled.triggers.iter();
         triggers.filter_map(|trigger| Reading::of(trigger, self.stream_of(trigger))).collect()
     }
+
+    /// The sources in which a workflow has a position.
+    pub(crate) fn sources(&self, workflow: &Workflow) -> BTreeSet<Source> {
+        let sources = self.readings(workflow).into_iter().map(|reading| reading.source);
+        sources.filter(|_| workflow.state.has_positions()).collect()
+    }
+
+    /// Whether `workflow` has a successor for each trigger with which an earlier version of it reads this source.
+    pub(crate) fn has_readings_of(
+        &self,
+        workflow: &Workflow,
+        (earlier_app, earlier): (&App, &Workflow),
+        source: &Source,
+    ) -> bool {
+        let (has, mut had) = (self.readings(workflow), earlier_app.readings(earlier));
+        had.retain(|reading| reading.source == *source);
+        let has_topic = |old: &str| workflow.topic_filters().any(|new| overlap(old, new));
+        had.iter().all(|reading| has.contains(reading))
+            && (!source.is_of_topics() || earlier.topic_filters().all(has_topic))
+    }
 }
 
 impl Workflow {
+    /// The topic filters of its MQTT triggers.
+    fn topic_filters(&self) -> impl Iterator<Item = &str> {
+        self.compiled.triggers.iter().filter_map(|trigger| match &trigger.kind {
+            TriggerKind::Hub { trigger: HubTrigger::MqttMessage, filter, .. } => filter.as_deref(),
+            _ => None,
+        })
+    }
+
     /// A 409 error if the workflow is disabled.
     pub(crate) fn ensure_enabled(&self) -> Result<(), RestError> {
         if self.state.enabled {

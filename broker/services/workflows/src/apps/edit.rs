@@ -372,10 +372,7 @@ impl<'a> Edit<'a> {
 
     /// Gives a start to each source that a workflow gains, whether through its triggers or through their connections.
     async fn follow_sources(&mut self) -> Result<(), RestError> {
-        let before = match self.apps.app(&self.name).filter(|app| app.revision == self.stored.version) {
-            Some(app) => Some(app),
-            None => self.compile(Manifest::read(&self.stored)?, None).await,
-        };
+        let before = self.stored_app().await;
         let after = self.compile(self.manifest.clone(), self.draft.as_deref()).await;
         let Some((before, after)) = before.zip(after) else {
             // Any source may be an old one, and this choice skips no records.
@@ -404,6 +401,24 @@ impl<'a> Edit<'a> {
             }
         }
         Ok(())
+    }
+
+    /// The app before this change. `None` if it can't be loaded.
+    pub(crate) async fn stored_app(&self) -> Option<Arc<App>> {
+        match self.apps.app(&self.name).filter(|app| app.revision == self.stored.version) {
+            Some(app) => Some(app),
+            None => self.compile(Manifest::read(&self.stored).ok()?, None).await,
+        }
+    }
+
+    /// The app that [`Edit::save`] would store, with the starts of its sources. `None` if it can't be loaded.
+    pub(crate) async fn changed_app(&mut self) -> Result<Option<Arc<App>>, RestError> {
+        let unsaved = self.manifest.clone();
+        self.keep_positions()?;
+        let followed = self.follow_sources().await;
+        let manifest = std::mem::replace(&mut self.manifest, unsaved);
+        followed?;
+        Ok(self.compile(manifest, self.draft.as_deref()).await)
     }
 
     /// The app with this manifest, and with `draft` in place of the active version. `None` if it can't be loaded.

@@ -25,6 +25,10 @@ impl Source {
         Source(format!("stream/{}", name.to_ascii_lowercase()))
     }
 
+    pub(super) fn is_of_topics(&self) -> bool {
+        *self == Source::of_hub(true)
+    }
+
     fn of_hub(has_topics: bool) -> Source {
         Source(if has_topics { "topics" } else { "devices" }.to_owned())
     }

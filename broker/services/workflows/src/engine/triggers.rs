@@ -2,7 +2,7 @@
 
 pub(super) mod alarm_batches;
 pub(super) mod named_streams;
-mod readers;
+pub(super) mod readers;
 pub(super) mod records;
 pub(super) mod recurrence;
 pub(super) mod streams;

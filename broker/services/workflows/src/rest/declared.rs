@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use fleetline_access::Action;
 use fleetline_expression::Object;
+use fleetline_runtime::discards::{Consent, Discards};
 use fleetline_runtime::resources::{
     Entry, Listing, Plan, Problem, ResourceError, ResourceKind, ResourceResult, Resources, Stored, parse,
 };
@@ -18,7 +19,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::api::Api;
-use super::deployment::protect_live_runs;
+use super::discards;
 use crate::apps::{APP_SETTING_PREFIX, Edit};
 
 /// An entry.
@@ -149,7 +150,7 @@ impl Resources for Api {
     }
 
     async fn check(&self, entry: Entry<'_>, plan: &Plan) -> ResourceResult<Value> {
-        let (edit, mut problems) = edit_app(self, entry).await?;
+        let (mut edit, mut problems) = edit_app(self, entry).await?;
         let value = edit.describe().await?;
         let is_unchanged = value == *entry.before();
         // A node that is starting hasn't loaded its function apps yet.
@@ -157,9 +158,9 @@ impl Resources for Api {
         let has_function = planned_functions(self, plan);
         let checked = edit.check_with(move |app, name| is_settled || has_function(app, name), false).await?;
         problems.extend(checked.problems.iter().map(|problem| Problem::new("source", problem.to_string())));
-        problems.extend(
-            protect_live_runs(self, &edit).await.err().map(|error| Problem::new("source", error.text)),
-        );
+        if problems.is_empty() && !is_unchanged && plan.consent == Consent::Missing {
+            plan.note_discards(&WORKFLOW_APPS, entry.name, discards::of_change(self, &mut edit).await);
+        }
         if problems.is_empty() { Ok(value) } else { Err(ResourceError::Invalid(problems)) }
     }
 
@@ -168,9 +169,13 @@ impl Resources for Api {
         if !problems.is_empty() {
             return Err(ResourceError::Invalid(problems));
         }
-        protect_live_runs(self, &edit).await?;
         edit.save().await?;
         Ok(())
+    }
+
+    async fn discards_of_deletion(&self, name: &str) -> ResourceResult<Discards> {
+        let edit = Edit::existing(&self.apps, name).await?;
+        Ok(discards::of_deletion(self, &edit).await)
     }
 
     async fn delete(&self, name: &str, _current: &Stored) -> ResourceResult<()> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use fleetline_expression::{Object, Value};
 use fleetline_hub::http::reply::empty;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
+use fleetline_runtime::discards::Consent;
 use fleetline_workflow::mock::{self, Mocks};
 use fleetline_workflow::project::{File, Problem};
 use http::StatusCode;
@@ -14,6 +15,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use super::api::{Api, may_read_content, run_id, workflow_in};
+use super::discards;
 use super::history::{self, RunView};
 use super::inventory::{app_json, workflow_json};
 use super::messages::{
@@ -38,7 +40,6 @@ struct Source {
 
 pub(super) async fn deploy(api: Arc<Api>, mut request: RestRequest) -> RestResult {
     let (edit, ignored) = edit_app(&api, &mut request).await?;
-    protect_live_runs(&api, &edit).await?;
     let describe = |app: &App, warnings: &[Problem]| {
         let mut body = app_json(app);
         body.insert("warnings", json!(warnings));
@@ -49,7 +50,7 @@ pub(super) async fn deploy(api: Arc<Api>, mut request: RestRequest) -> RestResul
         body.insert("nextTicks", app.workflows.values().filter_map(next_tick).collect::<serde_json::Value>());
         ok(&body)
     };
-    save(&api, edit, describe).await
+    save(&api, &request, edit, describe).await
 }
 
 pub(super) async fn check(api: Arc<Api>, mut request: RestRequest) -> RestResult {
@@ -67,8 +68,7 @@ pub(super) async fn roll_back(api: Arc<Api>, mut request: RestRequest) -> RestRe
     let choice: Choice = read_json(&mut request, SMALL_BODY_BYTES_MAX).await?;
     let mut edit = Edit::existing(&api.apps, request.params.get("app")).await?;
     edit.roll_back(choice.version).await?;
-    protect_live_runs(&api, &edit).await?;
-    save(&api, edit, |app, _| ok(&app_json(app))).await
+    save(&api, &request, edit, |app, _| ok(&app_json(app))).await
 }
 
 pub(super) async fn delete_app(api: Arc<Api>, request: RestRequest) -> RestResult {
@@ -77,7 +77,9 @@ pub(super) async fn delete_app(api: Arc<Api>, request: RestRequest) -> RestResul
             "the workflow's name is empty: to delete the whole app, remove the final slash",
         ));
     }
-    Edit::existing(&api.apps, request.params.get("app")).await?.delete().await?;
+    let edit = Edit::existing(&api.apps, request.params.get("app")).await?;
+    Consent::of(&request.headers).check(discards::of_deletion(&api, &edit)).await?;
+    edit.delete().await?;
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
@@ -85,7 +87,7 @@ pub(super) async fn connect(api: Arc<Api>, mut request: RestRequest) -> RestResu
     let connection = read_json(&mut request, SMALL_BODY_BYTES_MAX).await?;
     let mut edit = Edit::begin(&api.apps, request.params.get("app")).await?;
     edit.connect(request.params.get("name"), &connection)?;
-    save(&api, edit, no_content).await
+    save(&api, &request, edit, no_content).await
 }
 
 pub(super) async fn disconnect(api: Arc<Api>, request: RestRequest) -> RestResult {
@@ -93,7 +95,7 @@ pub(super) async fn disconnect(api: Arc<Api>, request: RestRequest) -> RestResul
     if !edit.disconnect(request.params.get("name")) {
         return Err(not_found("connection", request.params.get("name")));
     }
-    save(&api, edit, no_content).await
+    save(&api, &request, edit, no_content).await
 }
 
 pub(super) async fn put_workflow(api: Arc<Api>, mut request: RestRequest) -> RestResult {
@@ -120,13 +122,13 @@ pub(super) async fn put_workflow(api: Arc<Api>, mut request: RestRequest) -> Res
         body.insert("warnings", json!(warnings));
         respond(if existed { StatusCode::OK } else { StatusCode::CREATED }, &body)
     };
-    save(&api, edit, describe).await
+    save(&api, &request, edit, describe).await
 }
 
 pub(super) async fn delete_workflow(api: Arc<Api>, request: RestRequest) -> RestResult {
     let mut edit = Edit::existing(&api.apps, request.params.get("app")).await?;
     edit.remove_workflow(request.params.get("workflow")).await?;
-    save(&api, edit, no_content).await
+    save(&api, &request, edit, no_content).await
 }
 
 pub(super) async fn validate(api: Arc<Api>, mut request: RestRequest) -> RestResult {
@@ -201,13 +203,15 @@ pub(super) async fn try_draft(api: Arc<Api>, mut request: RestRequest) -> RestRe
 /// Checks a change, and saves it if it has no problem. `describe` gets the new app and the warnings.
 async fn save(
     api: &Api,
-    edit: Edit<'_>,
+    request: &RestRequest,
+    mut edit: Edit<'_>,
     describe: impl FnOnce(&App, &[Problem]) -> RestResult,
 ) -> RestResult {
     let checked = edit.check(Some(api.functions.clone()), false).await?;
     if !checked.problems.is_empty() {
         return refuse(&checked.problems);
     }
+    Consent::of(&request.headers).check(discards::of_change(api, &mut edit)).await?;
     let app = edit.save().await?;
     describe(&app, &checked.warnings)
 }
@@ -221,27 +225,6 @@ fn own_warnings(all: &[Problem], request: &RestRequest) -> Vec<Problem> {
     let name = request.params.get("workflow");
     let is_own = |(directory, _): (&str, &str)| directory.eq_ignore_ascii_case(name);
     all.iter().filter(|problem| problem.file.split_once('/').is_some_and(is_own)).cloned().collect()
-}
-
-/// Removing a workflow cancels its live runs. Only an explicit deletion may do that.
-pub(super) async fn protect_live_runs(api: &Api, edit: &Edit<'_>) -> Result<(), RestError> {
-    if edit.removed.is_empty() {
-        return Ok(());
-    }
-    let status = api.runs.status().await;
-    for name in &edit.removed {
-        let id = format!("{}/{name}", edit.name);
-        let has = match status.workflows.get(&id) {
-            Some(counts) if counts.live > 0 => "has live runs",
-            _ if !status.unavailable.is_empty() => "may have live runs in a partition that doesn't answer",
-            _ => continue,
-        };
-        let text = format!(
-            "this version lacks the workflow {name}, which {has}: wait, or run `fleetline workflows delete {id}`"
-        );
-        return Err(RestError::new(StatusCode::CONFLICT, text));
-    }
-    Ok(())
 }
 
 /// The change that a [`Source`] asks for, and the resources that it ignores.

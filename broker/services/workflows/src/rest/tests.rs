@@ -276,3 +276,52 @@ async fn an_earlier_run_with_only_a_part_of_its_event_is_not_repeated() {
     assert_eq!(receiver.notify_with_id_key(json!([event])).await, (1, 0));
     assert_eq!(receiver.notify(json!([event])).await, (1, 1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_change_names_the_waiting_records_that_it_skips() {
+    let on = |operation: &str| {
+        let provider = json!({ "serviceProviderId": "/serviceProviders/iotHub", "operationId": operation });
+        json!({ "type": "ServiceProvider", "inputs": { "serviceProviderConfiguration": provider, "parameters": {} } })
+    };
+    let hub = MemoryHub::new(MemoryOptions::default());
+    let (api, _) = start_in(&hub, on("telemetry")).await;
+    let discards_of_triggers = async |triggers: Json| {
+        let mut edit = Edit::existing(&api.apps, "plant").await.unwrap();
+        let text = json!({ "definition": { "triggers": triggers, "actions": {} } }).to_string();
+        let files = vec![fleetline_workflow::project::File { path: "order/workflow.json".to_owned(), text }];
+        edit.replace(files, Default::default(), Default::default(), None).await.unwrap();
+        super::discards::of_change(&api, &mut edit).await.0
+    };
+    let discards_of_enabling = async |from_ms: Option<u64>| {
+        let mut edit = Edit::existing(&api.apps, "plant").await.unwrap();
+        edit.set_enabled("order", true, from_ms).unwrap();
+        super::discards::of_change(&api, &mut edit).await.0
+    };
+    let request = json!({ "manual": { "type": "Request" } });
+    assert_eq!(discards_of_triggers(request.clone()).await, [""; 0]);
+
+    let mut edit = Edit::existing(&api.apps, "plant").await.unwrap();
+    edit.set_enabled("order", false, None).unwrap();
+    edit.save().await.unwrap();
+    let mut times = Vec::new();
+    for _ in 0..3 {
+        hub.advance(60_000);
+        times.push(hub.now_ms());
+        hub.store_records(fleetline_types::PartitionId(0), &[Default::default()]);
+    }
+    let all = ["up to 3 waiting messages of the workflow plant/order"];
+    assert_eq!(discards_of_triggers(request).await, all);
+    assert_eq!(discards_of_triggers(json!({ "manual": on("twinChanged") })).await, all);
+    assert_eq!(
+        discards_of_triggers(json!({ "renamed": on("telemetry"), "added": on("twinChanged") })).await,
+        [""; 0]
+    );
+    assert_eq!(discards_of_enabling(None).await, [""; 0]);
+    assert_eq!(discards_of_enabling(Some(times[0] - 1000)).await, [""; 0]);
+    assert_eq!(
+        discards_of_enabling(Some(times[2] - 1000)).await,
+        ["up to 2 waiting messages of the workflow plant/order"]
+    );
+    let edit = Edit::existing(&api.apps, "plant").await.unwrap();
+    assert_eq!(super::discards::of_deletion(&api, &edit).await.0[0], all[0]);
+}

@@ -6,6 +6,7 @@ use std::time::Duration;
 use fleetline_expression::Value;
 use fleetline_hub::http::reply::empty;
 use fleetline_hub::http::rest::{RestRequest, RestResult};
+use fleetline_runtime::discards::Consent;
 use fleetline_types::query_string;
 use fleetline_workflow::Trigger;
 use http::StatusCode;
@@ -52,6 +53,7 @@ async fn set_enabled(api: &Api, request: &RestRequest, enabled: bool) -> RestRes
     let from_ms = query(request, "from").map(time).transpose()?;
     let mut edit = Edit::existing(&api.apps, request.params.get("app")).await?;
     edit.set_enabled(request.params.get("workflow"), enabled, from_ms)?;
+    Consent::of(&request.headers).check(super::discards::of_change(api, &mut edit)).await?;
     edit.save().await?;
     Ok(empty(StatusCode::OK))
 }

@@ -111,7 +111,7 @@ fn a_replica_that_is_away_while_retention_runs() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = start(root.path(), 3, |_| small_sizes());
     cluster.node(2).stop().unwrap();
-    cluster.fleetline(&["cluster", "retention", "7d", "1MiB"]).unwrap();
+    cluster.fleetline(&["cluster", "retention", "7d", "1MiB", "--yes"]).unwrap();
     cluster.fleetline(&["stream", "produce", "--size", "65536", "--count", "24"]).unwrap();
     let leader = super::status(&cluster)["partitions"][0]["leader"].as_u64().unwrap();
     let issue = Issue::on_node(&mut cluster, leader as usize - 1, "replica-behind");
@@ -127,7 +127,7 @@ fn a_replica_that_is_away_while_retention_runs() {
 fn retention_counts_the_time_before_a_restart() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = start(root.path(), 1, |_| small_sizes());
-    cluster.fleetline(&["cluster", "retention", "1d", "1GiB"]).unwrap();
+    cluster.fleetline(&["cluster", "retention", "1d", "1GiB", "--yes"]).unwrap();
     cluster.fleetline(&["stream", "produce", "--count", "1"]).unwrap();
     restart(&mut cluster, 0, &[]);
     cluster.fleetline(&["stream", "produce", "--count", "1"]).unwrap();
@@ -152,7 +152,7 @@ fn replicas_that_need_space_and_time() {
         mount(&disk, "size=48m");
         let mut cluster = start(root, 3, |_| small_sizes());
         cluster.node(2).stop().unwrap();
-        cluster.fleetline(&["cluster", "retention", "7d", "40MiB"]).unwrap();
+        cluster.fleetline(&["cluster", "retention", "7d", "40MiB", "--yes"]).unwrap();
         for _ in 0..3 {
             let first = offsets(&cluster)[0].0;
             produce_mib(&cluster, if first == 0 { 50 } else { 8 });

@@ -114,7 +114,9 @@ impl App {
         eprintln!("round {round}: {change:?} {}", self.names.app);
         match change {
             Change::Recreate => {
-                let call = Call::new(Method::DELETE, &["functions", "apps", self.names.app]).hub_waits(GRACE);
+                let call = Call::new(Method::DELETE, &["functions", "apps", self.names.app])
+                    .hub_waits(GRACE)
+                    .confirmed()?;
                 until_ok(async || Rest::new(self.node.clone()).find(call.clone()).await).await;
                 self.created = round;
                 let device = self.device();

@@ -224,6 +224,7 @@ async fn invalid_members_are_refused_and_disturb_nobody() {
     let valid = || Consumer::new(&node).request;
     let huge = vec![JoinGroupProtocol { name: "range".into(), metadata: vec![0; 1 << 20].into() }];
     let cases = [
+        (JoinGroupRequest { group_id: "$fn-site-store".to_owned(), ..valid() }, ErrorCode::INVALID_GROUP_ID),
         (JoinGroupRequest { group_id: String::new(), ..valid() }, ErrorCode::INVALID_GROUP_ID),
         (JoinGroupRequest { group_id: "g".repeat(257), ..valid() }, ErrorCode::INVALID_GROUP_ID),
         (JoinGroupRequest { session_timeout_ms: 5_999, ..valid() }, ErrorCode::INVALID_SESSION_TIMEOUT),

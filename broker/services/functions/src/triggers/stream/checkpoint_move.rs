@@ -12,7 +12,9 @@ use fleetline_hub::devices::hub::answered;
 use fleetline_hub::named_streams::Source;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::consumer_groups::{ChangeError, ConsumerGroups};
+use fleetline_runtime::discards::{Discards, backlog};
 use fleetline_runtime::documents::hub_error;
+use fleetline_runtime::readers::Reader;
 use fleetline_types::{Offset, PartitionId};
 use serde_json::Value as Json;
 
@@ -23,6 +25,24 @@ use super::consumer_group::NO_MEMBER;
 const COPY_EPOCH: u64 = 1;
 
 impl StreamFunction {
+    /// The unprocessed records that [`StreamFunction::move_checkpoints`] would skip. The move itself refuses an invalid request.
+    pub(crate) async fn discards_of_move(&self, request: &[u8]) -> Discards {
+        let Ok((partitions, target)) = self.consumer_groups().read_reset(request) else {
+            return Discards::default();
+        };
+        let mut groups = self.groups();
+        groups.push(self.group_of_copies());
+        let reader = Reader { groups, ..Reader::new(self.origin(), self.start()) };
+        let find = |_| std::future::ready(Ok(Some(reader.clone())));
+        let amount = backlog(&*self.core.hub, partitions, target, find).await;
+        Discards::of(format_args!("the function {}", self.origin()), &amount)
+    }
+
+    fn consumer_groups(&self) -> ConsumerGroups {
+        let source = self.stream.clone().map_or(Source::Devices, Source::Named);
+        ConsumerGroups::new(self.core.hub.clone(), self.core.devices.clone(), source)
+    }
+
     /// Moves the checkpoints of the group in which the function will continue. `request` is that of [`ConsumerGroups::reset`].
     pub(crate) async fn move_checkpoints(&self, request: &[u8]) -> Result<Json, ChangeError> {
         if let Some(name) = self.missing_stream() {
@@ -35,8 +55,7 @@ impl StreamFunction {
                 break;
             }
         }
-        let source = self.stream.clone().map_or(Source::Devices, Source::Named);
-        let groups = ConsumerGroups::new(self.core.hub.clone(), self.core.devices.clone(), source);
+        let groups = self.consumer_groups();
         groups.check_unused(group).await?;
         for partition in self.partitions() {
             self.copy_checkpoint(partition, group).await?;

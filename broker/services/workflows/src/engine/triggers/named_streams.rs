@@ -20,6 +20,7 @@ use fleetline_runtime::losses;
 use fleetline_runtime::page::Page;
 use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_runtime::retry::Retry;
+use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{PartitionId, Term, TimestampMs};
 use fleetline_workflow::Trigger;
 use parking_lot::Mutex;
@@ -88,12 +89,10 @@ pub(in crate::engine) async fn run(resources: &Arc<Resources>) {
 
 /// The consumer group and the source of a workflow that reads this partition of a named stream.
 pub(super) fn group_in(
-    resources: &Resources,
+    streams: &StreamCatalog,
     deployed: &Deployed,
     partition: PartitionId,
 ) -> Option<(String, Source)> {
-    let settings = resources.devices.settings();
-    let streams = settings.streams();
     let stream = streams.iter().find(|stream| stream.partition_ids().any(|other| other == partition))?;
     let subscription = Subscription::all_of(deployed)
         .into_iter()
