@@ -5,7 +5,7 @@
 use crate::{Finding, State};
 
 /// The IDs that are always notices.
-const NOTICES: [&str; 23] = [
+const NOTICES: [&str; 25] = [
     // Advice about the configuration.
     "called-by-other-cluster",
     "cluster-key-differs",
