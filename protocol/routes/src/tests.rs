@@ -375,6 +375,7 @@ fn the_stored_form_of_an_output_is_pinned() {
         parse_bytes_max: usize::MAX,
         needs_body: true,
         enrichments: vec![("k".to_owned(), "v".to_owned())],
+        tags: Vec::new(),
         has_twin_values: false,
         defect: Some("why".to_owned()),
     };

@@ -40,7 +40,7 @@ impl Schema {
         if self.is_read_only {
             schema["readOnly"] = true.into();
         }
-        if self.is_restriction {
+        if self.is_restriction || self.reset.is_some() {
             schema["x-restriction"] = true.into();
         }
         if self.is_concealed {
@@ -64,6 +64,8 @@ fn object(properties: &[Property], defaults: &Value) -> Value {
             required.push(field.name);
         } else if let Some(mut default) = defaults.get(field.name).cloned() {
             schema.normalize(&mut default);
+            property["default"] = default;
+        } else if let Some(default) = schema.reset.and_then(|reset| reset(field.name)) {
             property["default"] = default;
         }
         described.insert(field.name.to_owned(), property);

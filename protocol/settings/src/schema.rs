@@ -26,6 +26,8 @@ pub struct Schema {
     /// For a string that can contain credentials: that string as tools show it.
     pub(crate) redact: Option<fn(&str) -> String>,
     pub(crate) is_restriction: bool,
+    /// For a field that its setting keeps if an update omits it: the value that resets the field with this name.
+    pub(crate) reset: Option<fn(&str) -> Option<Value>>,
     /// For a list that restricts nothing while it is empty: how to lift the restriction on purpose.
     pub(crate) how_to_lift: Option<&'static str>,
     /// For a key that signs tokens: whether a value is too short.
@@ -101,6 +103,7 @@ impl Schema {
             is_concealed: false,
             redact: None,
             is_restriction: false,
+            reset: None,
             how_to_lift: None,
             is_short_key: None,
             key: None,
@@ -199,6 +202,12 @@ impl Schema {
     /// The field's default can grant more than its stored value, so an update that omits the field leaves it unchanged.
     pub(crate) const fn restriction(mut self) -> Schema {
         self.is_restriction = true;
+        self
+    }
+
+    /// The setting keeps this field if an update omits it. A form sends the result of `reset` for an emptied control.
+    pub(crate) const fn kept(mut self, reset: fn(&str) -> Option<Value>) -> Schema {
+        self.reset = Some(reset);
         self
     }
 

@@ -73,9 +73,11 @@ impl Rule {
         let mut has_defect = false;
         let is_found = self.for_matching_items(each, message, |item, row| {
             let values = match self.group_values(select, message, row) {
-                Ok(values) => match places.get(&values.key).map(|place| &mut shares[*place].values) {
-                    Some(Ok(known)) => {
-                        select.merge(&mut known.totals, values.totals);
+                Ok(values) => match places.get(&values.key).copied() {
+                    Some(place) => {
+                        if let Ok(known) = &mut shares[place].values {
+                            select.merge(&mut known.totals, values.totals);
+                        }
                         return ControlFlow::Continue(());
                     }
                     _ if shares.len() < OUTPUTS_MAX

@@ -519,29 +519,29 @@ pub(super) const ENDPOINT: Schema = object![
     Property::new(
         "floats",
         "`influxdb`: the fields that must be numbers, and that a float may round. `*` allows rounding in all fields. If omitted, it stays.",
-        NAMES
+        NAMES.kept(options::option_default),
     ),
     Property::new(
         "senderTag",
         "`influxdb`: whether a selected point with `timeField` gets the tag `sender`, unless its tags name the sender. The default is \
          `true`. If omitted, it stays.",
-        Schema::BOOLEAN,
+        Schema::BOOLEAN.kept(options::option_default),
     ),
     Property::new(
         "timeZone",
         "`postgres`, `influxdb`, `files`: the zone of a time without an offset, such as `Europe/Berlin`. `server` is PostgreSQL's zone. \
          The default, an empty text, is UTC. If omitted, it stays.",
-        Schema::text(options::time_zone),
+        Schema::text(options::time_zone).kept(options::option_default),
     ),
     Property::new(
         "dateOrder",
         "`postgres`, `influxdb`, `files`: the meaning of a date such as `07/01/2026`. The default is `unknown`. If omitted, it stays.",
-        DateOrder::SCHEMA,
+        DateOrder::SCHEMA.kept(options::option_default),
     ),
     Property::new(
         "localTimestamps",
         "`postgres`: whether a `timestamp` column gets the clock time that the sender has written, instead of UTC. If omitted, it stays.",
-        Schema::BOOLEAN,
+        Schema::BOOLEAN.kept(options::option_default),
     ),
     Property::new("folder", "`files`: a directory below the node option `files_folder`.", TEXT),
     Property::new("bucket", "`files`: an S3 bucket.", TEXT),
@@ -559,12 +559,12 @@ pub(super) const ENDPOINT: Schema = object![
     Property::new(
         "typedColumnsOnly",
         "`files`: whether only the names in `columnTypes` become Parquet columns. If omitted, it stays.",
-        Schema::BOOLEAN,
+        Schema::BOOLEAN.kept(options::option_default),
     ),
     Property::new(
         "requiredBody",
         "`files`: whether Avro's `Body` has the type `bytes`, and not a union with `null`. If omitted, it stays.",
-        Schema::BOOLEAN,
+        Schema::BOOLEAN.kept(options::option_default),
     ),
     Property::new(
         "fileNameFormat",
@@ -624,7 +624,7 @@ pub(super) const ENDPOINT: Schema = object![
     Property::new(
         "allowNonJson",
         "Whether a body that isn't JSON has no fields for `select` and `each`, instead of making a dead letter. If omitted, it stays.",
-        Schema::BOOLEAN,
+        Schema::BOOLEAN.kept(options::option_default),
     ),
     Property::new(
         "generation",
