@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fleetline_batch::BatchReader;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId};
+use tokio::time::Instant;
 
 use super::{Stop, StreamFunction};
 use crate::bindings::records::{StreamRecord, wanted};

@@ -13,12 +13,13 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fleetline_hub::stream::{GroupAssignment, HubError};
 use fleetline_types::{MemberId, PartitionId};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
+use tokio::time::Instant;
 
 use super::consumer_group::MEMBER_PREFIX;
 use super::partition::{Ended, Run};
@@ -103,7 +104,7 @@ impl Member {
             // A release is reported at once, everything else when the heartbeat is due.
             while Instant::now() < deadline && !self.has_released() {
                 tokio::select! {
-                    () = tokio::time::sleep_until(deadline.into()) => break,
+                    () = tokio::time::sleep_until(deadline) => break,
                     () = stop.stopped() => return,
                     Ok(()) = revisions.changed() => {
                         self.function = revisions.borrow_and_update().clone();
