@@ -20,7 +20,7 @@ from kit import WAIT_S, case, equal, expect, hub, main, runner, until
 from kit_databases import influxdb, postgres
 from kit_endpoints import Json, configure, get, routing, send
 from kit_kafka import KIND, new_topic, read_until, reader, settings
-from routing_webhooks import receiver
+from kit_webhooks import receiver
 
 SEED = int(os.environ.get("INTEROP_VALUES_SEED", "1"))
 READERS = Path(__file__).resolve().parents[3] / "target/interop/file-readers/bin/python"
