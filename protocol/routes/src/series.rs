@@ -31,6 +31,13 @@ pub(crate) struct Series {
     wildcards: Option<Wildcards>,
 }
 
+/// The point that several outputs of a message share, and how many outputs have had to leave it.
+#[derive(Default)]
+struct Point {
+    fields: BTreeMap<String, String>,
+    count: u32,
+}
+
 #[derive(Debug)]
 struct Wildcards(Vec<bool>);
 
@@ -118,14 +125,14 @@ impl Series {
 
     /// Numbers the outputs of one message that would overwrite a value of an earlier output, with the tag `item`.
     pub(crate) fn number_items(&self, outputs: &mut [Output]) {
-        let mut points: BTreeMap<Vec<Option<String>>, (BTreeMap<String, String>, u32)> = BTreeMap::new();
+        let mut points: BTreeMap<Vec<Option<String>>, Point> = BTreeMap::new();
         for output in outputs.iter_mut().filter(|output| output.defect.is_none()) {
             let Some(object) = output.selected.as_ref().and_then(JsonText::parse) else { continue };
             let text = |name: &String| field(&object, name).and_then(JsonText::unquoted).map(Cow::into_owned);
             let Some(time) = text(&self.time_field) else { continue };
             let added = output.tags.iter().map(|(_, value)| Some(value.clone()));
             let identity = self.labels.iter().map(text).chain(added).chain([Some(time)]).collect();
-            let (fields, count) = points.entry(identity).or_default();
+            let Point { fields, count } = points.entry(identity).or_default();
             let members = object.members().unwrap_or_default().iter().filter(|(_, value)| !value.is_null());
             if members
                 .clone()
