@@ -305,7 +305,7 @@ async fn an_invalid_value_is_refused_but_does_not_stop_a_stored_app() {
     assert!(issues().contains("01:00:00") && issues().contains("ture"), "{}", issues());
     let set = async |pair: (&str, &str)| {
         let settings = [invalid, pair].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        service.deployer.set_settings("app", settings.into()).await
+        service.deployer.set_settings("app", settings.into(), Consent::Missing).await
     };
     set(("OTHER", "1")).await.unwrap();
     assert!(set(("FLEETLINE_MAX_CONCURRENCY", "many")).await.is_err());
