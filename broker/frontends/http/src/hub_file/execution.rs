@@ -229,11 +229,13 @@ impl Execution<'_> {
 
     async fn store_setting(&self, setting: &Setting, given: &Value) -> ResourceResult<Vec<Change>> {
         let Context { cluster, devices, .. } = self.context;
+        // The plan's settings have the file's policies already.
+        let policies = &Value::Null;
         for _ in 0..SETTING_ATTEMPTS {
             let snapshot = devices.settings();
             self.planned.history.confirm_setting(setting, &snapshot.json(setting))?;
             let (value, access) =
-                settings::new_value(self.context, &self.planned.plan, &snapshot, setting, given)
+                settings::new_value(self.context, &self.planned.plan, &snapshot, setting, given, policies)
                     .map_err(ResourceError::Invalid)?;
             let changes = hub_file::difference(setting, &snapshot.json(setting), &value);
             if changes.is_empty() {
