@@ -17,7 +17,7 @@ use fleetline_hub::devices::hub::answered;
 use fleetline_hub::grid::guid_of;
 use fleetline_iothub::bag::internal::HOPS;
 use fleetline_routes::setting::ROUTING;
-use fleetline_routes::{Output, Position};
+use fleetline_routes::Position;
 use fleetline_runtime::documents::Versioned;
 use fleetline_types::{PartitionId, mutant};
 use futures::future::{join_all, try_join_all};

@@ -198,7 +198,7 @@ fn headers(reader: &mut Reader<'_>) -> HeaderMap {
     for (name, value) in reader.members("extensions.http.customHeaders") {
         match (HeaderName::from_bytes(name.as_bytes()), HeaderValue::from_str(&text_of(value))) {
             (Ok(name), Ok(text)) if !value.is_object() && !value.is_array() => {
-                drop(headers.append(name, text))
+                headers.append(name, text);
             }
             // The value may be a secret.
             _ => reader.invalid.push(format!("host.json: {name:?} in customHeaders is not a valid header")),
