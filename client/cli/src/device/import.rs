@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 
 use crate::CliError;
 use crate::rest::{Call, Rest};
-use crate::user_files::unreadable;
+use crate::user_files::{in_file, unreadable};
 use columns::Mapping;
 use preview::{Checked, Preview, Problem};
 
@@ -85,6 +85,10 @@ pub(super) async fn run(
             args.file.display()
         )));
     }
+    if is_array(&file).map_err(|error| unreadable(&args.file, error))? {
+        let text = "this is a JSON array, but each line must be one JSON object\nhint: `jq -c '.[]' FILE` converts it";
+        return Err(in_file(&args.file, text));
+    }
     let mut preview = Preview::default();
     let is_csv = csv_list::is_csv(&file).map_err(|error| unreadable(&args.file, error))?;
     if is_csv {
@@ -107,6 +111,13 @@ pub(super) async fn run(
         crate::preview::ask()?;
     }
     import(rest, args, &file, &pieces, out).await
+}
+
+/// Whether a file begins a JSON array of objects, in any encoding.
+fn is_array(file: &File) -> std::io::Result<bool> {
+    let mut start = [0; 256];
+    let length = file.read_at(&mut start, 0)?;
+    Ok(start[..length].iter().filter(|byte| byte.is_ascii_graphic()).take(2).eq(b"[{"))
 }
 
 async fn send<T: DeserializeOwned>(
@@ -254,6 +265,16 @@ mod tests {
         for _ in 0..2 {
             assert!(hub.asked().await.line.starts_with("POST /hub/devices/import/check?"));
         }
+    }
+
+    #[tokio::test]
+    async fn a_json_array_gets_one_error_with_the_remedy() {
+        let folder = tempfile::tempdir().unwrap();
+        let args = two_pieces(&folder);
+        std::fs::write(&args.file, "\u{feff}[\n  {\"id\": \"a\"}\n]").unwrap();
+        let hub = FakeHub::start(Vec::new()).await;
+        let error = run(&mut hub.rest(), &args, &mut drop).await.unwrap_err().to_string();
+        assert!(error.contains("jq -c"), "{error}");
     }
 
     #[tokio::test]
