@@ -1,4 +1,4 @@
-"""Without root, from `functions new` to a signed-in browser. Then two bad versions, a rollback and a resend.
+"""Without root, from `functions new` to a signed-in browser. Then two bad versions and a rollback.
 
 The app is the unchanged template. A message counts as processed when the template's page shows it.
 """
@@ -155,27 +155,26 @@ def survive_bad_versions(template: Template, shell: Terminal, browser: Browser) 
     browser.expect_all("after-refusal")
     equal(dead_letters(shell), [], "the dead letters of the working version")
 
-    step("a version that throws leaves dead letters")
+    step("a version that throws leaves its messages waiting")
     equal(working.count(template.statement), 1, "the places for the exception in the template")
     source.write_text(working.replace(template.statement, template.throw + template.statement))
     assert "deployed as version 2" in shell.run("fleetline functions deploy")
     assert template.source in shell.run("! fleetline functions invoke thermo telemetry --data 1"), "no stack trace"
     send(shell, "failing")
 
-    def parked() -> list[dict[str, Any]]:
-        return [letter for letter in dead_letters(shell) if letter["key"] == "failing"]
+    # The previous version may finish a batch, so messages are sent until one waits.
+    def is_waiting() -> bool:
+        shell.run("fleetline device simulate failing --every 10 --count 1")
+        return "no such boiler" in output_of(shell, "fleetline cluster health || true")
 
-    # The previous version may finish a batch.
-    until("each message is shown or a dead letter", lambda: len(parked()) + len(browser.numbers("failing")) >= MESSAGES)
-    equal({"no such boiler" in letter["reason"] for letter in parked()}, {True}, "the reasons name the exception")
+    until("health names the exception", is_waiting)
 
-    step("a rollback and a resend process them")
+    step("a rollback processes them")
     assert "thermo is at version 1" in shell.run("fleetline functions rollback thermo")
-    shell.run(f"fleetline dead-letter resend {FUNCTION} --all")
     browser.expect_all("failing")
     send(shell, "after-rollback")
     browser.expect_all("after-rollback")
-    until("no dead letter is left", lambda: not dead_letters(shell))
+    equal(dead_letters(shell), [], "the dead letters after the rollback")
 
 
 def lifecycle(template: Template) -> None:
