@@ -21,6 +21,7 @@ use crate::progress::{Progress, Report};
 use crate::{health_issues, parked};
 
 /// The owners of one kind that exist. The documents of any other owner of that kind are deleted.
+#[derive(Default)]
 pub struct OwnerNames {
     /// Rises whenever an owner is removed. It is 0 if the hub has never had an owner of this kind.
     pub version: u64,
@@ -28,6 +29,8 @@ pub struct OwnerNames {
     pub names: Vec<String>,
     /// Owners whose names start with one of these keep their documents too, because this node may not know them.
     pub kept_prefixes: Vec<String>,
+    /// Those of `names` that don't run, and so send no resent dead letter.
+    pub stopped: Vec<String>,
 }
 
 impl OwnerNames {

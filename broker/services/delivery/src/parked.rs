@@ -44,6 +44,8 @@ pub(crate) const CLAIMS: Table<u64> = Table::new("route/claim/", Codec::json());
 const CLOCK_SKEW_MS: u64 = 60_000;
 /// The pause has reached its limit after this many retries.
 const GROWING_RETRIES: usize = 16;
+/// Release 0.5.0 stored a value that didn't fit its column in a file as a defect. The column's current type decides instead.
+const FORMER_TYPE_DEFECT: &str = "the column \"";
 
 /// The device ID, topic or partition key. The outputs of one sender keep their order.
 pub(crate) fn sender_of(output: &Output) -> Cow<'_, str> {
@@ -154,7 +156,10 @@ impl Parked {
             rebuilt.retain(|output| output.index == self.index);
         }
         if rebuilt.is_empty() {
-            rebuilt.extend(self.output.clone());
+            rebuilt.extend(self.output.clone().map(|mut stored| {
+                stored.defect.take_if(|defect| defect.starts_with(FORMER_TYPE_DEFECT));
+                stored
+            }));
         }
         for output in &mut rebuilt {
             // A restore can move the record. Its ID, and its order among the messages that the destination has, must stay.
@@ -283,6 +288,17 @@ mod tests {
         let letter = Parked::dead(&output(7, "d", "stored"), "400", 0);
         let resent = letter.outputs(ParkedId::parse("0-7-0").unwrap(), &[output(1007, "d", "rebuilt")]);
         assert_eq!((resent[0].message.offset, &resent[0].body()[..]), (Offset(7), &b"rebuilt"[..]));
+    }
+
+    #[test]
+    fn a_type_error_that_an_earlier_release_has_stored_is_no_defect() {
+        for (defect, stays) in
+            [("the column \"v\" can't hold its value", false), ("the body is not JSON", true)]
+        {
+            let letter =
+                Parked::dead(&Output { defect: Some(defect.to_owned()), ..output(0, "d", "{}") }, "", 0);
+            assert_eq!(letter.outputs(ParkedId::default(), &[])[0].defect.is_some(), stays);
+        }
     }
 
     #[test]

@@ -166,6 +166,13 @@ impl Delivery {
         self.owner_kinds.lock().iter().any(|owners| Some(owners.kind) == kind && owners.has_only_dead_letters)
     }
 
+    /// Whether an owner is among [`OwnerNames::stopped`](crate::owner_kind::OwnerNames::stopped).
+    pub(crate) fn is_stopped(&self, owner: &str) -> bool {
+        let Some((kind, name)) = split_name(owner) else { return false };
+        let found = self.owner_kinds().into_iter().find(|owners| owners.kind == kind);
+        found.is_some_and(|owners| (owners.existing)().stopped.iter().any(|stopped| stopped == name))
+    }
+
     /// Rises whenever an endpoint or another owner is removed. It is 0 if there has never been any.
     fn owners_version(&self) -> u64 {
         let others: u64 = self.owner_kinds().iter().map(|owners| (owners.existing)().version).sum();

@@ -64,14 +64,19 @@ impl Source {
         }
     }
 
-    /// Parks the outputs that have a defect or whose senders wait, and returns the other outputs. A sender begins to wait when its
-    /// dead letter has no room. Fails if too many senders wait already, so the partition waits.
-    pub(crate) async fn park_undeliverable(&self, mut outputs: Vec<Output>) -> Result<Vec<Output>, HubError> {
+    /// Parks the outputs that have a defect, that `inspect` rejects or whose senders wait, and returns the other outputs. A sender
+    /// begins to wait when its dead letter has no room. Fails if too many senders wait already, so the partition waits.
+    pub(crate) async fn park_undeliverable(
+        &self,
+        mut outputs: Vec<Output>,
+        inspect: &(dyn Fn(&Output) -> Result<(), Unfit> + Sync),
+    ) -> Result<Vec<Output>, HubError> {
         let mut deliverable = Vec::new();
         loop {
-            let mut sorted = self
-                .parking
-                .sort(outputs, |output| output.defect.clone().map(Unfit::Refused).map_or(Ok(()), Err));
+            let mut sorted = self.parking.sort(outputs, |output| match &output.defect {
+                Some(defect) => Err(Unfit::Refused(defect.clone())),
+                None => inspect(output),
+            });
             self.parking.store(&sorted.aside, &sorted.verdicts).await?;
             deliverable.append(&mut sorted.deliver);
             let Some(first) = sorted.blocked.first() else { return Ok(deliverable) };

@@ -156,6 +156,14 @@ fn resend_state(answer: &Value, endpoint: &str) -> Result<ControlFlow<String, St
                 "{state}, waiting {waiting}: {endpoint} is paused, and the resend continues after `fleetline {resume}`"
             )))
         }
+        _ if answer["stopped"] == true => {
+            let (app, function) =
+                endpoint.trim_start_matches("function:").split_once('.').unwrap_or_default();
+            Err(CliError::Failed(format!(
+                "{state}, waiting {waiting}: {endpoint} doesn't run, and the resend continues when it does; see `fleetline functions \
+                 status {app}`, and run `fleetline functions enable {app} {function}` if it is disabled"
+            )))
+        }
         _ => Ok(ControlFlow::Continue(format!("{state}, waiting {waiting}"))),
     }
 }
@@ -171,12 +179,17 @@ async fn act(
     let call =
         Call::new(Method::POST, &["routing", "endpoints", &selection.endpoint, "dead-letters", action]);
     let answer = rest.call(call.json(&body)).await?.json()?;
-    let mut summary = format!("dead letters {done}: {}", answer["count"]);
+    let retrying = answer["retrying"].as_u64().unwrap_or(0);
+    let count = answer["count"].as_u64().unwrap_or(0).saturating_sub(retrying);
+    let mut summary = format!("dead letters {done}: {count}");
     if let Some(joined) = answer["joined"].as_u64() {
         summary = format!("{summary}, of which {joined} were in the running resend already");
     }
+    if retrying > 0 {
+        summary = format!("{summary}; other messages that are retried anyway: {retrying}");
+    }
     match list(&answer["notFound"]) {
-        missing if missing.is_empty() => Ok((answer["count"].as_u64().unwrap_or(0), summary)),
+        missing if missing.is_empty() => Ok((count, summary)),
         missing => Err(CliError::Failed(format!("{summary}; not found: {missing}"))),
     }
 }
@@ -195,5 +208,12 @@ mod tests {
         assert!(state(0, true).unwrap().is_break());
         let error = state(1, true).unwrap_err().to_string();
         assert!(error.contains("db is paused") && error.contains("endpoint resume db"), "{error}");
+    }
+
+    #[test]
+    fn waiting_for_a_resend_ends_at_a_function_that_does_not_run() {
+        let answer = json!({ "resend": { "total": 1, "waiting": 1 }, "stopped": true });
+        let error = resend_state(&answer, "function:site.note").unwrap_err().to_string();
+        assert!(error.contains("doesn't run") && error.contains("functions enable site note"), "{error}");
     }
 }

@@ -136,10 +136,8 @@ fn letters_of<'a>(delivery: &'a Delivery, outbox: &'a Outbox) -> StoredLetters<'
 pub(super) async fn resend_progress(delivery: Arc<Delivery>, request: RestRequest) -> RestResult {
     let outbox = delivery.named_outbox(request.params.get("name")).await?;
     let progress = letters_of(&delivery, &outbox).progress().await?;
-    Ok(json_response(
-        StatusCode::OK,
-        &json!({ "resend": progress, "paused": is_paused(&delivery, outbox.name()) }),
-    ))
+    let (paused, stopped) = (is_paused(&delivery, outbox.name()), delivery.is_stopped(outbox.name()));
+    Ok(json_response(StatusCode::OK, &json!({ "resend": progress, "paused": paused, "stopped": stopped })))
 }
 
 /// `POST /routing/endpoints/{name}/dead-letters/resend`.
@@ -174,11 +172,14 @@ async fn apply(
     let outcome = letters_of(delivery, outbox).apply(action, chosen).await;
     // Some partitions may have changed even after an error.
     delivery.wake(outbox).await;
-    let Outcome { count, joined, not_found } = outcome?;
+    let Outcome { count, joined, retrying, not_found } = outcome?;
     let not_found: Vec<String> = not_found.iter().map(ParkedId::to_string).collect();
     let mut body = json!({ "count": count, "notFound": not_found });
     if joined > 0 {
         body["joined"] = joined.into();
+    }
+    if retrying > 0 {
+        body["retrying"] = retrying.into();
     }
     Ok(json_response(StatusCode::OK, &body))
 }

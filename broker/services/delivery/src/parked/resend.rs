@@ -62,6 +62,8 @@ pub(crate) struct Outcome {
     pub(crate) count: u64,
     /// Those among them that an earlier request has resent, and that are still waiting.
     pub(crate) joined: u64,
+    /// Those among them that are retried anyway, and so belong to no resend.
+    pub(crate) retrying: u64,
     /// The chosen IDs that weren't found.
     pub(crate) not_found: BTreeSet<ParkedId>,
 }
@@ -176,8 +178,8 @@ impl StoredLetters<'_> {
                 continue;
             }
             let is_counted = number.is_some() && letter.resend == number;
-            let is_joined = letter.resend.is_some() && letter.next_attempt_ms.is_some();
-            found.push((id, is_joined && matches!(action, Action::Resend(_))));
+            let is_waiting = letter.next_attempt_ms.is_some() && matches!(action, Action::Resend(_));
+            found.push((id, is_waiting, letter.resend.is_some()));
             match action {
                 Action::Delete => writes.push(PARKED.operation(&key, Condition::upsert(), None)),
                 Action::Resend(_) if letter.next_attempt_ms.is_some() => continue,
@@ -205,9 +207,10 @@ impl StoredLetters<'_> {
         if !bulk.is_empty() && !self.write(partition, guard, bulk).await? {
             return Ok(Some(first));
         }
-        for (id, is_joined) in found.into_iter().filter(|(id, _)| *id <= last) {
+        for (id, is_waiting, was_resent) in found.into_iter().filter(|(id, ..)| *id <= last) {
             outcome.count += 1;
-            outcome.joined += u64::from(is_joined);
+            outcome.joined += u64::from(is_waiting && was_resent);
+            outcome.retrying += u64::from(is_waiting && !was_resent);
             outcome.not_found.remove(&id);
         }
         Ok(Some(ParkedId { index: last.index + 1, ..last }))

@@ -96,6 +96,20 @@ async fn a_second_request_joins_the_running_resend() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_resend_at_a_full_budget_counts_the_waiting_message_apart() {
+    let (world, mock) = start(one_by_one(), 1);
+    // The budget has room for one dead letter.
+    *world.hub.reported_retention.lock() = Some((u64::MAX, 10 << 10));
+    sleep(Duration::from_secs(61)).await;
+    mock.fail_on("bad", Failure::refused("400"));
+    send_all(&world.hub, "d", &["bad1", "bad2"]);
+    send(&world.hub, "e", "good");
+    until(async || parked(&world).await.len() == 2).await;
+    assert_eq!(resend_all(&world).await, json!({ "count": 2, "retrying": 1, "notFound": [] }));
+    assert_eq!(progress(&world).await[0], 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_progress_of_a_resend_says_that_its_endpoint_is_paused() {
     let (world, _mock) = start(Limits::default(), 1);
     let is_paused = async || {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use fleetline_bindings::delivery::{Appender, Delivery, DeliveryError};
 use fleetline_bindings::placement::Outside;
-use fleetline_devices::{DeviceError, DeviceKey, ErrorReply, Op};
+use fleetline_devices::{DeviceError, DeviceKey, ErrorReply, Op, level_limits};
 use fleetline_hub::devices::hub::AskError;
 use fleetline_iothub::errors::ErrorCode;
 use fleetline_runtime::retry::Retry;
@@ -113,8 +113,14 @@ impl<S: Fn() -> bool + Send + Sync> HubOutputs<'_, S> {
         }
     }
 
-    /// Counts and logs a rejected output.
-    pub(crate) fn reject(&self, index: usize, change: Option<Op>, reason: String) -> Rejected {
+    /// Counts and logs a rejected output. The default lifetime of a command for a full queue begins now, as it would in that queue.
+    pub(crate) fn reject(&self, index: usize, mut change: Option<Op>, reason: String) -> Rejected {
+        if let Some(Op::SendCommand(send)) = &mut change
+            && send.command.expires_ms == 0
+            && reason == Rejected::full_queue_reason(&send.key)
+        {
+            send.command.expires_ms = self.core.now_ms() + level_limits::COMMAND_TTL_MS;
+        }
         self.core.output_refused(self.app, self.function, &reason);
         Rejected { index, change, reason }
     }

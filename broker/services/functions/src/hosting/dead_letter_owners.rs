@@ -20,7 +20,7 @@ pub(crate) fn dead_letter_owners(
     local: Arc<LocalNames>,
 ) -> Arc<OwnerKind> {
     OwnerKind::of_dead_letters(cluster.clone(), "function", move || {
-        let mut owners = OwnerNames { version: 0, names: Vec::new(), kept_prefixes: Vec::new() };
+        let mut owners = OwnerNames::default();
         for setting in cluster.settings_with(manifest::PREFIX) {
             // A deleted app leaves an empty setting, so the sum never falls.
             owners.version += setting.version;
@@ -33,7 +33,13 @@ pub(crate) fn dead_letter_owners(
             owners.kept_prefixes.push(dead_letter_owner(&name, ""));
         }
         for app in apps.upgrade().map(|apps| apps.all()).unwrap_or_default() {
-            owners.names.extend(app.dead_letter_owners.iter().map(|name| dead_letter_owner(&app.name, name)));
+            for name in &app.dead_letter_owners {
+                let owner = dead_letter_owner(&app.name, name);
+                if !app.functions.iter().any(|spec| spec.name == *name && spec.active().is_some()) {
+                    owners.stopped.push(owner.clone());
+                }
+                owners.names.push(owner);
+            }
         }
         owners
     })

@@ -268,6 +268,29 @@ async fn a_sender_whose_records_all_fail_costs_about_one_call_for_each_record() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_outage_right_after_a_bad_record_makes_no_further_dead_letter() {
+    for cardinality in ["one", "many"] {
+        // The outage begins with the record after the bad record, and lasts for ten calls.
+        let refusals = AtomicUsize::new(10);
+        let site = Site::new((1, 1), NEVER, move |body| {
+            let is_down = (body == "a2" || refusals.load(Ordering::SeqCst) < 10)
+                && refusals
+                    .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
+                    .is_ok();
+            is_down.then(|| throws("down"))
+        });
+        site.send(0, &["a bad", "a2", "a3", "b1", "b2", "b3"]);
+        site.deploy(cardinality, None).await;
+        site.rig.until_processed(GROUP, 1).await;
+        assert_eq!(
+            (site.letters().await, site.rows("a").join(" ")),
+            (1, "a2 a3".to_owned()),
+            "{cardinality}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restart_repeats_no_witness() {
     // The first record gets through after the witness, and then the outage is back.
     let ((is_down, seen), (is_first_down, _)) = (switch(), switch());

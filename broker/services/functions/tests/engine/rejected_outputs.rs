@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_delivery::{Delivery, DeliveryOptions};
-use fleetline_devices::{DeviceKey, Op, OpenSession, SettleCommand};
-use fleetline_runtime::losses;
+use fleetline_devices::{Condition, DeleteDevice, DeviceKey, Op, OpenSession, SettleCommand};
+use fleetline_runtime::{Service, losses};
 use fleetline_types::PartitionId;
 use serde_json::{Value as Json, json};
 
@@ -250,6 +250,60 @@ async fn deleted_commands_hold_no_later_command() {
     let (epoch, end) = (hub.open_session(), hub.send(55..56));
     let received = hub.receive(epoch, || hub.has_passed(end) && world.documents(DOCUMENTS).is_empty()).await;
     assert_eq!(received, [texts(0..50), texts(55..56)].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_that_fill_the_budget_are_reported_and_end_with_their_lifetime_or_their_device() {
+    for outcome in ["expired", "purged"] {
+        let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+        let _recording = metrics::set_default_local_recorder(&recorder);
+        let hub = Hub::new(0);
+        let (world, key) = (&hub.rig.world, DeviceKey::device(&hub.valve));
+        *world.hub.reported_retention.lock() = Some((u64::MAX, 100 << 10));
+        world.create_device(&hub.valve);
+        let mut end = hub.send(0..50);
+        hub.deploy("many").await;
+        world.until(|| hub.has_passed(end)).await;
+        // The budget has room for at most ten commands.
+        while hub.has_passed(end) {
+            end = hub.send(0..1);
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+        let waiting = world.documents(DOCUMENTS).len();
+        let issue =
+            || hub.rig.services[0].health_issues().into_iter().find(|issue| issue.id == "function-waiting");
+        world.until(|| issue().is_some()).await;
+        let what = issue().unwrap().what;
+        assert!(what.contains(&format!("the device {}; connect or delete", hub.valve)), "{what}");
+
+        if outcome == "expired" {
+            world.advance(Duration::from_secs(3600));
+        } else {
+            let deletion = DeleteDevice { key: key.clone(), condition: Condition::any() };
+            world.hub.apply_to(&key, Op::DeleteDevice(deletion));
+        }
+        world.until(|| hub.has_passed(end)).await;
+        hub.until_no_letters().await;
+        let counted = format!("fleetline_command_outcomes_total{{outcome=\"{outcome}\"}} {}", waiting + 1);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(recorder.handle().render().contains(&counted), "{counted}");
+        assert!(issue().is_none());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_progress_of_a_resend_says_that_its_function_is_disabled() {
+    let hub = Hub::new(0);
+    hub.send(0..1);
+    hub.deploy("one").await;
+    hub.rig.until_processed(GROUP, 2).await;
+    let target = "/hub/routing/endpoints/function:app.f/resend";
+    let stopped =
+        async || request(hub.delivery.clone(), "GET", target, &Json::Null).await.1["stopped"].clone();
+    assert_eq!(stopped().await, false);
+    hub.rig.services[0].set_enabled("app", "f", false).await.unwrap();
+    hub.rig.world.until(|| hub.rig.world.members(GROUP).is_empty()).await;
+    assert_eq!(stopped().await, true);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -78,7 +78,7 @@ pub(crate) fn bridge_owners(cluster: Arc<dyn Cluster>) -> Arc<OwnerKind> {
     OwnerKind::new(cluster, "bridge", move || {
         let settings = devices.settings();
         let names = settings.get(&MQTT_BRIDGES).keys().cloned().collect();
-        OwnerNames { version: settings.version(&MQTT_BRIDGES), names, kept_prefixes: Vec::new() }
+        OwnerNames { version: settings.version(&MQTT_BRIDGES), names, ..OwnerNames::default() }
     })
 }
 

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use fleetline_backup::Store;
 use fleetline_batch::BatchHeader;
 use fleetline_hub::stream::HubError;
+use fleetline_routes::Output;
 use fleetline_runtime::documents::{Versioned, hub_error};
 use fleetline_runtime::follower::Handler;
 use fleetline_runtime::page::Page;
@@ -15,10 +16,9 @@ use tokio::time::Instant;
 
 use super::name::file_name;
 use super::storage::exists;
-use super::typed_value::check_types;
 use super::upload::Upload;
 use super::{FileEndpoint, MINUTE_MS, PLANS, Plan};
-use crate::destination::Failure;
+use crate::destination::{Destination, Failure};
 use crate::owner_name::reader_id;
 use crate::parked::settlement::Replayed;
 use crate::route_matching::Selection;
@@ -233,10 +233,9 @@ impl FileFollower {
                 let mut selection = self.source.select(&page, from, self.counted).await?;
                 self.count(&selection);
                 from = selection.next;
-                for output in selection.outputs.iter_mut().filter(|output| output.defect.is_none()) {
-                    output.defect = check_types(&self.endpoint.setting, output).err();
-                }
-                let outputs = self.source.park_undeliverable(std::mem::take(&mut selection.outputs)).await?;
+                let outputs = std::mem::take(&mut selection.outputs);
+                let inspect = |output: &Output| self.endpoint.inspect(output);
+                let outputs = self.source.park_undeliverable(outputs, &inspect).await?;
                 self.source.parking.find_replayed(&outputs, &mut replayed);
                 upload.append(outputs).await?;
             }

@@ -244,6 +244,41 @@ async fn at_a_full_budget_only_the_failing_sender_waits() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_dead_letter_is_resent_with_the_current_column_types_also_after_retention() {
+    let lake = Lake::new();
+    let mut setting = routing();
+    setting["routes"][0] = json!({"name": "r", "select": "$body.v AS v", "endpointNames": ["lake"]});
+    setting["endpoints"]["lake"]["encoding"] = json!("parquet");
+    setting["endpoints"]["lake"]["columnTypes"] = json!({"v": "double"});
+    lake.world.configure(setting.clone());
+    for body in [r#"{"v":"deleted"}"#, r#"{"v":"kept"}"#] {
+        send(&lake.world.hub, "odd", body);
+    }
+    until(async || lake.world.status("lake").await["deadLetters"] == 2).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    lake.world.hub.trim(0, 1);
+    setting["endpoints"]["lake"]["columnTypes"] = json!({"v": "string"});
+    lake.world.configure(setting);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    lake.world.request(2, "POST", "/routing/endpoints/lake/dead-letters/resend", json!({"all": true})).await;
+    let progress =
+        async || lake.world.request(2, "GET", "/hub/routing/endpoints/lake/resend", Value::Null).await.1;
+    until(async || progress().await["resend"]["waiting"] == 0).await;
+    assert_eq!(progress().await["resend"]["delivered"], 2);
+
+    let mut values = Vec::new();
+    for file in std::fs::read_dir(lake.root.path().join("lake")).unwrap() {
+        let reader =
+            SerializedFileReader::new(Bytes::from(std::fs::read(file.unwrap().path()).unwrap())).unwrap();
+        values.extend(
+            reader.get_row_iter(None).unwrap().map(|row| row.unwrap().get_string(8).unwrap().clone()),
+        );
+    }
+    values.sort();
+    assert_eq!(values, ["deleted", "kept"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_replay_overwrites_no_file() {
     let lake = Lake::new();
     lake.send(&[1, 2]);

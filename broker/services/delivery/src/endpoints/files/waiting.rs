@@ -1,9 +1,10 @@
-//! Writes the messages of a sender that has waited for room in the budget of dead letters.
+//! Writes resent dead letters, and the messages of a sender that has waited for room in the budget of dead letters.
 //!
 //! The file of their range is complete by then, so each batch gets its own file. The name follows from the batch, and no plan can
 //! take it. A repeated batch is therefore written once, unless it has other bounds.
 
 use async_trait::async_trait;
+use fleetline_hub::grid::guid_of;
 use fleetline_routes::Output;
 
 use super::name::name_with_suffix;
@@ -26,9 +27,6 @@ impl Destination for FileEndpoint {
     }
 
     async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
-        if !batch.is_held {
-            return Err(Failure::refused("this kind of endpoint can't resend messages: replay the endpoint"));
-        }
         for (index, output) in batch.outputs.iter().enumerate() {
             if let Err(Unfit::Refused(reason)) = self.inspect(output) {
                 return Err(Failure::refused_at(index, reason));
@@ -43,7 +41,11 @@ impl FileEndpoint {
         let (Some(start), Some(end)) = (batch.outputs.first(), batch.outputs.last()) else { return Ok(()) };
         let (first, last) = (start.message.offset.0, end.message.offset.0);
         let (generation, minute) = (self.context.generation, start.message.enqueued.0 / MINUTE_MS);
-        let suffix = format!("_{generation}-{first}-{}-{last}-{}", start.index, end.index);
+        let mut suffix = format!("_{generation}-{first}-{}-{last}-{}", start.index, end.index);
+        if !batch.is_held {
+            // Changed routes can give a dead letter the index under which another output of its record was written.
+            suffix = format!("{suffix}-{:.8}", guid_of(&[&*start.route, &format!("{:?}", start.scope)]));
+        }
         let format = &self.setting.file_name_format;
         let name = name_with_suffix(format, &self.context.hub_name, batch.partition, minute, &suffix);
         let store = self.storage.open().await?;

@@ -30,6 +30,8 @@ pub(crate) struct Room {
     pub(crate) free: usize,
     /// `false` if the device is unknown or disabled.
     pub(crate) has_queue: bool,
+    /// `true` if the device is unknown.
+    pub(crate) is_missing: bool,
     /// Whether more room is worth waiting for.
     pub(crate) is_receiving: bool,
     /// Why further commands are rejected.
@@ -44,8 +46,19 @@ impl Room {
         Room { has_queue: true, ..Room::none(DeviceError::QueueFull(key.text())) }
     }
 
+    fn missing(reason: DeviceError) -> Room {
+        Room { is_missing: true, ..Room::none(reason) }
+    }
+
     fn none(reason: impl ToString) -> Room {
-        Room { free: 0, has_queue: false, is_receiving: false, reason: reason.to_string(), newest_ms: 0 }
+        Room {
+            free: 0,
+            has_queue: false,
+            is_missing: false,
+            is_receiving: false,
+            reason: reason.to_string(),
+            newest_ms: 0,
+        }
     }
 }
 
@@ -93,8 +106,8 @@ impl<S: Fn() -> bool + Send + Sync> HubOutputs<'_, S> {
             Err(error) => return Ok(Room::none(error)),
         };
         let view = match view {
-            None if key.is_module() => return Ok(Room::none(DeviceError::ModuleNotFound(key.text()))),
-            None => return Ok(Room::none(DeviceError::NotFound(key.text()))),
+            None if key.is_module() => return Ok(Room::missing(DeviceError::ModuleNotFound(key.text()))),
+            None => return Ok(Room::missing(DeviceError::NotFound(key.text()))),
             Some(view) if view.device.spec.disabled => {
                 return Ok(Room::none(DeviceError::TakesNothing(key.text())));
             }

@@ -45,6 +45,8 @@ pub(super) struct Resent {
 
 /// See the module's header.
 pub(super) struct DeadLetters {
+    app: Arc<App>,
+    function: String,
     log: Arc<Log>,
     parked: ParkedMessages,
     retry: Retry,
@@ -74,8 +76,14 @@ impl DeadLetters {
         let overflow = Arc::new(Overflow::new(app.clone(), name.clone(), courier.parked(), stop));
         let to_run = ToRun { app, function: name, run: sender, overflow: overflow.clone() };
         log.outlet.get_or_init(|| outbox.outlet(Arc::new(to_run)));
-        let letters =
-            DeadLetters { log, parked: courier.parked(), retry: core.retry(), overflow: overflow.clone() };
+        let letters = DeadLetters {
+            app: function.app.clone(),
+            function: function.spec.name.clone(),
+            log,
+            parked: courier.parked(),
+            retry: core.retry(),
+            overflow: overflow.clone(),
+        };
         let resending = courier.resending();
         let handover = core.options.revoke_grace + core.options.session_timeout;
         let retry = core.retry();
@@ -127,13 +135,19 @@ impl DeadLetters {
     /// Waits while the budget for dead letters is full, or while they can't be stored.
     async fn store(&self, letters: Vec<Output>, reason: &str, mut stop: Stop) -> bool {
         let mut retry = self.retry;
+        let mut report = self.app.core.outages.waits(&self.app.name, &self.function);
         loop {
             match self.parked.try_add_dead_letters(&letters, reason).await {
                 Ok(true) => return true,
-                Ok(false) => tokio::select! {
-                    () = self.parked.wait_for_room() => {}
-                    () = stop.stopped() => return false,
-                },
+                Ok(false) => {
+                    if let Some(cause) = self.overflow.describe_full_budget() {
+                        report.failed(cause);
+                    }
+                    tokio::select! {
+                        () = self.parked.wait_for_room() => {}
+                        () = stop.stopped() => return false,
+                    }
+                }
                 Err(error) => {
                     tracing::debug!(partition = %self.log.partition, %error, "storing a dead letter failed");
                     if !stop.sleep(retry.next_delay()).await {

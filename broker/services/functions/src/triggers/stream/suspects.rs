@@ -1,9 +1,11 @@
 //! Remembers the senders of a partition whose last record became a dead letter, so that their next records cost little time.
 //!
 //! A suspect's record gets no retries, and stays out of the other senders' batches. A witness also counts for the suspect's records
-//! that its search has seen. So a sender whose records all fail needs fewer witnesses than it has records.
+//! that its search has seen, if they fail with the same error. So a sender whose records all fail needs fewer witnesses than it has
+//! records, but an outage that begins after a bad record doesn't inherit that record's witnesses.
 
 use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -29,6 +31,13 @@ struct Proof {
     until: u64,
     /// The witnesses that failed before another witness succeeded.
     failed: BTreeSet<u64>,
+    /// The [`error_kind`] of the dead letter.
+    error: String,
+}
+
+/// The part of an error that precedes the values that it quotes. Numbers stay, because they can be status codes.
+fn error_kind(reason: &str) -> &str {
+    reason.split(['\n', '"', '\'', '`', '(', '[', '{']).next().unwrap_or_default()
 }
 
 impl Suspects {
@@ -54,9 +63,9 @@ impl Suspects {
         self.senders.remove(sender);
     }
 
-    /// Records that the function works, after a search up to `until` in which these witnesses have failed.
-    pub(super) fn prove(&mut self, until: u64, failed: BTreeSet<u64>) {
-        self.proof = Some(Proof { at: Instant::now(), until, failed });
+    /// Records that `reason` belongs to a record, after a search up to `until` in which these witnesses have failed.
+    pub(super) fn prove(&mut self, reason: &str, until: u64, failed: BTreeSet<u64>) {
+        self.proof = Some(Proof { at: Instant::now(), until, failed, error: error_kind(reason).to_owned() });
     }
 
     /// Whether this record has already waited behind an earlier dead letter.
@@ -64,12 +73,41 @@ impl Suspects {
         self.proof.as_ref().is_some_and(|proof| offset < proof.until)
     }
 
-    /// Whether a record that has just failed needs no witness of its own. A recovery since the proof shows an outage, and voids it.
-    pub(super) fn is_proven(&self, sender: &[u8], offset: u64, results: &RecentResults) -> bool {
+    /// Whether a record that has just failed needs no further witness: it has also failed before the last witness, or it repeats its
+    /// sender's error. A recovery since `calm` before the proof shows an outage that comes and goes, and voids the proof.
+    pub(super) fn is_proven(
+        &self,
+        sender: &[u8],
+        offset: u64,
+        reason: &str,
+        results: &RecentResults,
+        calm: Duration,
+    ) -> bool {
         self.proof.as_ref().is_some_and(|proof| {
             offset < proof.until
-                && (self.contains(sender) || proof.failed.contains(&offset))
-                && !results.has_recovered(proof.at.elapsed())
+                && (proof.failed.contains(&offset)
+                    || (self.contains(sender) && error_kind(reason) == proof.error))
+                && !results.has_recovered(proof.at.elapsed() + calm)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_proof_covers_only_the_same_error_while_no_outage_comes_and_goes() {
+        let (mut suspects, results, calm) =
+            (Suspects::default(), RecentResults::default(), Duration::from_secs(30));
+        suspects.add(b"a", Crashes::default());
+        results.succeeded(Instant::now(), true);
+        for is_calm in [false, true] {
+            tokio::time::advance(calm * 2 / 3).await;
+            suspects.prove("status 400: '12,5' is no number", 9, BTreeSet::new());
+            let is_proven = |reason: &str| suspects.is_proven(b"a", 1, reason, &results, calm);
+            assert_eq!(is_proven("status 400: '13,5' is no number"), is_calm);
+            assert!(!is_proven("status 503: 'db' is down"));
+        }
     }
 }

@@ -81,6 +81,11 @@ pub(super) fn waits_for(letter: &Output) -> Option<DeviceKey> {
     target(&decode(letter)?).cloned()
 }
 
+/// When the lifetime of a waiting command ends.
+pub(super) fn expiry_ms(op: Option<&Op>) -> u64 {
+    if let Some(Op::SendCommand(send)) = op { send.command.expires_ms } else { u64::MAX }
+}
+
 /// The change in such a dead letter.
 pub(super) fn decode(letter: &Output) -> Option<Op> {
     DeviceCommand::decode(letter.message.record.body.clone()).ok()?.op

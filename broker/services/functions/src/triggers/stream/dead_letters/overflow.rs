@@ -5,8 +5,9 @@
 //! Invariants:
 //! 1. While a device has a waiting command, its later commands wait too. They are sent oldest first, also in a resend.
 //! 2. A command is sent only after the checkpoint has passed its record. So all earlier commands are known, and no run repeats it.
+//! 3. As in its queue, a command ends when its lifetime has passed or its device is deleted, and that outcome is counted.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use fleetline_devices::{DeviceKey, Op};
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::retry::Retry;
 use fleetline_types::partition_of_key;
+use fleetline_worker::LogLevel;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -23,12 +25,15 @@ use tokio::time::sleep;
 use super::output;
 use crate::app::App;
 use crate::bindings::hub_outputs::{HubOutputs, Rejected};
+use crate::ids::dead_letter_owner;
 use crate::triggers::stream::Stop;
 
 /// The pause after each device, which limits the reads if many devices are absent.
 const DEVICE_PAUSE: Duration = Duration::from_millis(10);
 /// The longest pause between two rounds over all devices.
 const ROUND_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How far the clock of a device's partition can be ahead of this node's clock.
+const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// The place of a waiting command.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,8 +50,8 @@ pub(in crate::triggers::stream) struct Overflow {
     function: String,
     parked: ParkedMessages,
     stop: Stop,
-    /// No set is empty.
-    waiting: Mutex<HashMap<DeviceKey, BTreeSet<Position>>>,
+    /// The commands of each device, with their expiry times. No inner map is empty.
+    waiting: Mutex<HashMap<DeviceKey, BTreeMap<Position, u64>>>,
     checkpoint: AtomicU64,
     committed: Notify,
     sending: tokio::sync::Mutex<()>,
@@ -70,10 +75,11 @@ impl Overflow {
     pub(in crate::triggers::stream) async fn load(&self, checkpoint: u64) -> Result<(), HubError> {
         let select = |record: Option<u64>, letter: &Output| {
             let (offset, index) = (letter.message.offset.0, letter.index);
-            Some((output::waits_for(letter)?, Position { record: record.unwrap_or(0), offset, index }))
+            let position = Position { record: record.unwrap_or(0), offset, index };
+            Some((output::waits_for(letter)?, position, output::expiry_ms(output::decode(letter).as_ref())))
         };
-        for (key, position) in self.parked.select(select).await? {
-            self.waiting.lock().entry(key).or_default().insert(position);
+        for (key, position, expiry_ms) in self.parked.select(select).await? {
+            self.waiting.lock().entry(key).or_default().insert(position, expiry_ms);
         }
         self.pass(checkpoint);
         Ok(())
@@ -90,8 +96,24 @@ impl Overflow {
             && let Some(index) = output::letter_index(rejected.index)
         {
             let position = Position { record: offset, offset, index };
-            self.waiting.lock().entry(key.clone()).or_default().insert(position);
+            self.waiting
+                .lock()
+                .entry(key.clone())
+                .or_default()
+                .insert(position, output::expiry_ms(rejected.change.as_ref()));
         }
+    }
+
+    /// Why the partition waits at a full budget, and the remedy. `None` if no command waits.
+    pub(super) fn describe_full_budget(&self) -> Option<String> {
+        let waiting = self.waiting.lock();
+        let (key, commands) = waiting.iter().max_by_key(|(_, commands)| commands.len())?;
+        let (device, count) = (key.text(), commands.len());
+        Some(format!(
+            "its budget of dead letters is full, and {count} commands wait for the device {device}; connect or delete that device, or \
+             run `fleetline dead-letter delete function:{} --all`",
+            dead_letter_owner(&self.app.name, &self.function)
+        ))
     }
 
     /// Records that the dead letters of all records before `checkpoint` are stored.
@@ -131,7 +153,7 @@ impl Overflow {
         self.send(key).await?;
         let (offset, index) = (letter.message.offset.0, letter.index);
         let is_letter = |position: &Position| (position.offset, position.index) == (offset, index);
-        if self.waiting.lock().get(key).is_some_and(|all| all.iter().any(is_letter)) {
+        if self.waiting.lock().get(key).is_some_and(|all| all.keys().any(is_letter)) {
             return Err(Failure::refused(Rejected::full_queue_reason(key)));
         }
         Ok(self.parked.get(offset, index).await?.is_none())
@@ -144,20 +166,29 @@ impl Overflow {
         let outputs =
             HubOutputs { core, app: &self.app.name, function: &self.function, must_stop, delay: None };
         let partition = partition_of_key(key.device.as_bytes(), core.devices.partitions());
-        let mut count = 0;
+        let mut room = outputs.room(partition, key, 0).await.map_err(Failure::endpoint)?;
+        let mut count = if room.is_missing {
+            self.end(key, u64::MAX, "purged").await?
+        } else {
+            self.end(key, core.now_ms(), "expired").await?
+        };
         while let Some(position) = self.oldest(key) {
             let letter = self.parked.get(position.offset, position.index).await?;
             // An operator may have deleted it.
             if let Some(op @ Op::SendCommand(_)) = letter.as_ref().and_then(output::decode) {
-                if outputs.room(partition, key, 0).await.map_err(Failure::endpoint)?.free == 0 {
+                if room.free == 0 {
                     break;
                 }
                 match outputs.change(partition, &op).await.map_err(Failure::endpoint)? {
-                    Ok(()) => self.delete(position).await?,
+                    Ok(()) => {
+                        room.free -= 1;
+                        self.delete(position).await?;
+                    }
                     Err(reason) => {
                         let room = outputs.room(partition, key, 0).await.map_err(Failure::endpoint)?;
-                        // Any other command can never be sent, for example because it has expired. It stays a dead letter.
-                        if !room.has_queue || reason == Rejected::full_queue_reason(key) {
+                        let expires = output::expiry_ms(Some(&op)) <= core.now_ms() + CLOCK_SKEW_MS;
+                        // Any other command can never be sent. It stays a dead letter.
+                        if expires || !room.has_queue || reason == Rejected::full_queue_reason(key) {
                             break;
                         }
                     }
@@ -165,6 +196,36 @@ impl Overflow {
             }
             self.remove(key, position);
             count += 1;
+        }
+        Ok(count)
+    }
+
+    /// Ends a device's commands that expire by `until_ms` with this outcome, and returns how many no longer wait.
+    async fn end(&self, key: &DeviceKey, until_ms: u64, outcome: &'static str) -> Result<usize, HubError> {
+        let checkpoint = self.checkpoint.load(Ordering::SeqCst);
+        let mut positions = Vec::new();
+        for (position, expiry_ms) in self.waiting.lock().get(key).into_iter().flatten() {
+            if position.record < checkpoint && *expiry_ms <= until_ms {
+                positions.push(*position);
+            }
+        }
+        let (mut count, mut ended) = (0, 0);
+        for position in positions {
+            if self.stop.is_set() {
+                break;
+            }
+            // An operator may have deleted it.
+            if self.parked.get(position.offset, position.index).await?.is_some() {
+                self.delete(position).await?;
+                metrics::counter!("fleetline_command_outcomes_total", "outcome" => outcome).increment(1);
+                ended += 1;
+            }
+            self.remove(key, position);
+            count += 1;
+        }
+        if ended > 0 {
+            let text = format!("{ended} waiting commands for {} have ended as {outcome}", key.text());
+            self.app.core.say(&self.app.name, &self.function, LogLevel::Warning, text);
         }
         Ok(count)
     }
@@ -181,13 +242,13 @@ impl Overflow {
     }
 
     fn oldest(&self, key: &DeviceKey) -> Option<Position> {
-        let oldest = *self.waiting.lock().get(key)?.first()?;
+        let oldest = *self.waiting.lock().get(key)?.keys().next()?;
         (oldest.record < self.checkpoint.load(Ordering::SeqCst) && !self.stop.is_set()).then_some(oldest)
     }
 
     fn remove(&self, key: &DeviceKey, position: Position) {
         let mut waiting = self.waiting.lock();
-        if waiting.get_mut(key).is_some_and(|all| all.remove(&position) && all.is_empty()) {
+        if waiting.get_mut(key).is_some_and(|all| all.remove(&position).is_some() && all.is_empty()) {
             waiting.remove(key);
         }
     }

@@ -12,6 +12,9 @@
 //! A success in another partition has no such attempt before it. It counts only until any other record fails. A witness that fails
 //! always restarts the series. If witnesses run out, further attempts replace them, but not while failed records have recovered lately.
 //!
+//! A following record overtakes the oldest if an outage ends between their invocations. So the attempts of the oldest record are
+//! frequent before following records are offered, and find a service that is up only briefly.
+//!
 //! The results of successful witnesses wait for their turn (`ahead`).
 
 use std::time::Duration;
@@ -95,7 +98,8 @@ impl Run {
         let function = &*self.function;
         let (options, results) = (&function.core.options, &*function.recent);
         let (sender, records) = (function.sender_of(record), std::slice::from_ref(record));
-        if progress.suspects.is_proven(&sender, record.offset, results) {
+        if progress.suspects.is_proven(&sender, record.offset, &failure.reason, results, options.witness_wait)
+        {
             return Ok(Err(failure));
         }
         let is_flapping = || results.has_recovered(options.witness_wait);
@@ -127,7 +131,15 @@ impl Run {
             {
                 Duration::ZERO
             } else {
-                delays.next_delay().min(lookahead.time_to_following().unwrap_or(Duration::MAX))
+                let longest = lookahead.time_to_following().map_or(Duration::MAX, |left| {
+                    let frequent_for = if failure.cause == Cause::Error {
+                        options.witness_wait * 2 / 3
+                    } else {
+                        Duration::ZERO
+                    };
+                    left.saturating_sub(frequent_for).max(options.backoff.0 * 2).min(left)
+                });
+                delays.next_delay().min(longest)
             };
             let woken = self.pause(&mut lookahead, delay, since, progress).await?;
             let has_succeeded = if woken == Woken::Due {
@@ -168,7 +180,7 @@ impl Run {
             } else if series.is_complete(failure.cause, is_flapping())
                 || (is_exhausted && series.has_last_attempts(failure.cause, is_expected))
             {
-                progress.suspects.prove(lookahead.position(), lookahead.failed);
+                progress.suspects.prove(&failure.reason, lookahead.position(), lookahead.failed);
                 return Ok(Err(failure));
             }
         }
