@@ -149,7 +149,9 @@ def dead_letters(endpoint: str) -> dict[int, str]:
     reasons, query = {}, ""
     while True:
         page = get(f"/routing/endpoints/{endpoint}/dead-letters{query}")
-        reasons |= {letter["message"]["body"]["id"]: letter["reason"] for letter in page["items"]}
+        # The list also has the messages that wait behind a refused message.
+        letters = [letter for letter in page["items"] if not letter["nextAttemptTime"]]
+        reasons |= {letter["message"]["body"]["id"]: letter["reason"] for letter in letters}
         if not page["next"]:
             return reasons
         query = f"?from={page['next']}"
@@ -180,7 +182,8 @@ def conversions() -> None:
     folder, topic = Path(runner.info()["files"], device["deviceId"]), new_topic("values")
     with postgres() as database, influxdb() as influx, receiver() as webhook:
         database.execute(
-            "CREATE TABLE samples (id int, as_float float8, as_integer bigint, as_time timestamptz, as_text text);"
+            "CREATE TABLE samples (id int, route int,"
+            " as_float float8, as_integer bigint, as_time timestamptz, as_text text);"
             "GRANT CREATE ON SCHEMA public TO hub; GRANT INSERT ON samples TO hub;"
             "ALTER ROLE hub SET timezone = 'Asia/Tokyo'; ALTER ROLE hub SET datestyle = 'German'"
         )
@@ -190,7 +193,8 @@ def conversions() -> None:
             "influxdb": {
                 "kind": "influxdb",
                 "url": f"{influx.url}/write?db=plant",
-                "integers": ["id", INTEGER],
+                "tags": ["id"],
+                "integers": [INTEGER],
                 "floats": [FLOAT],
                 "timeField": TIME,
             },
@@ -216,7 +220,7 @@ def conversions() -> None:
             {
                 "name": f"r{number}",
                 "condition": f"$connectionDeviceId = '{device['deviceId']}' AND $body.route = {number}",
-                "select": f"$body.id, {expression} AS {column}",
+                "select": f"$body.id, $body.route, {expression} AS {column}",
                 "endpointNames": list(endpoints),
             }
             for number, (expression, column) in enumerate(selections)
@@ -253,7 +257,7 @@ def conversions() -> None:
                 f"{name}: {fault}"
                 for name, rows in arrived.items()
                 for fault in faults(
-                    samples, {row["id"]: row for row in rows}, reasons[name], name not in ("kafka", "webhook")
+                    samples, {int(row["id"]): row for row in rows}, reasons[name], name not in ("kafka", "webhook")
                 )
             ]
             assert not wrong, f"seed {SEED}:\n" + "\n".join(wrong)
