@@ -174,6 +174,12 @@ impl LineParser<'_> {
         if !text.trim_start().starts_with('{') {
             return Err(malformed(0, "each line must be one JSON object"));
         }
+        if let Some(offset) = text.find("}\r{") {
+            return Err(malformed(
+                offset + 1,
+                "a line ends with only a carriage return: save the file with LF or CRLF",
+            ));
+        }
         let fields: BTreeMap<String, &RawValue> = serde_json::from_str(text).map_err(json_error)?;
         let item: ExportImportDevice = serde_json::from_str(text).map_err(json_error)?;
         let mentions: Mentions = serde_json::from_str(text).map_err(json_error)?;
@@ -390,6 +396,7 @@ mod tests {
             (&br#"[{"id":"d"}]"#[..], 1, "one JSON object"),
             (br#"{"id":"d""#, 9, "ends too early"),
             (br#"{"id":"d"},"#, 11, "trailing characters"),
+            (b"{\"id\":\"d\"}\r{\"id\":\"e\"}", 11, "only a carriage return"),
             (br#"{"deviceId":"d"}"#, 1, "\"id\" with the device's ID is missing"),
             (br#"{"id":"a b"}"#, 7, "device id contains ' '"),
             (br#"{"id":"d","moduleId":"a/b"}"#, 22, "module id contains '/'"),
