@@ -304,7 +304,10 @@ fn discard_refusal(error: &RestError) -> Option<&str> {
         RestError::Response(response)
             if response.status == StatusCode::CONFLICT && response.has_cause(CAUSE) =>
         {
-            confirmation::refusal_in(&response.message)
+            // Azure's error format has commas in place of semicolons.
+            let refusal = confirmation::refusal_in(&response.message)?;
+            let hint = confirmation::HTTP_HINT.replace(';', ",");
+            Some(refusal.find(&hint).map_or(refusal, |end| &refusal[..end]))
         }
         _ => None,
     }

@@ -91,7 +91,7 @@ fn only_a_change_that_discards_records_needs_a_confirmation() {
         assert_has(&text, &[amount, "Continue?", "nothing was changed"]);
         let refused = command(directory.path(), &line).stdin(Stdio::null()).output().unwrap();
         assert_eq!(refused.status.code(), Some(2));
-        assert_has(&String::from_utf8_lossy(&refused.stderr), &[amount, "--yes"]);
+        assert_has(&String::from_utf8_lossy(&refused.stderr), &[&format!("{amount}\n"), "--yes"]);
     }
     assert_has(&run(&https("apply hub.yaml --dry-run")).0, &["! discards up to 1 record"]);
     let (succeeds, text) = at_terminal(directory.path(), &https("stream delete orders"), "y\n");

@@ -10,7 +10,7 @@ const API_VERSION = "2021-04-12";
 const RENEWAL_MARGIN_SECONDS = 20;
 /** The header that lets a request discard data, and the hub's hint about that header. */
 const CONFIRMED = { "fleetline-confirm": "discard" };
-const CONFIRMATION_HINT = /; to confirm, repeat the request.*$/s;
+const CONFIRMATION_HINT = /[;,] to confirm, repeat the request.*$/s;
 
 /** @type {{authorization: string, expires: number, host: string, session: string} | null} */
 let token = null;

@@ -75,7 +75,7 @@ const SCHEMAS = {
  */
 function refusesToDiscard(headers, amount, send) {
   if (headers["fleetline-confirm"] === "discard") return false;
-  const message = `this change would discard ${amount}; to confirm, repeat the request with the header \`fleetline-confirm: discard\``;
+  const message = `this change would discard ${amount}, to confirm, repeat the request with the header \`fleetline-confirm: discard\``;
   send(409, { Message: JSON.stringify({ message }) }, undefined, { "fleetline-error-cause": "would-discard" });
   return true;
 }
