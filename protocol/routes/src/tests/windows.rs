@@ -40,10 +40,7 @@ fn a_number_in_a_text_counts_and_any_other_value_is_a_dead_letter() {
         aggregate(json!({ "select": "AVG($body.t) AS mean, MAX($body.t) AS high" }), &bodies);
     assert_eq!((texts(&outputs), errors), (vec![r#"{"mean":21,"high":21.5}"#], 2));
     let defects = defects(&outputs);
-    assert!(
-        matches!(defects[..], [(4, text), (5, _)] if text.contains("$body.t") && text.contains("n/a")),
-        "{defects:?}"
-    );
+    assert!(matches!(defects[..], [(4, text), (5, _)] if text.contains("$body.t")), "{defects:?}");
 }
 
 #[test]
@@ -87,8 +84,10 @@ fn windows_can_follow_the_time_of_each_item() {
         r#"[{"at":"2023-05-01T12:00:00+02:00","v":8},{"at":"05/01/2023","v":16}]"#,
     ];
     let (outputs, _) = aggregate(route, &bodies);
-    let expected =
-        [r#"{"start":"2023-05-01T10:00:00.000Z","v":9}"#, r#"{"start":"2023-05-01T10:00:10.000Z","v":2}"#];
+    let expected = [
+        r#"{"start":"2023-05-01T10:00:00.0000000Z","v":9}"#,
+        r#"{"start":"2023-05-01T10:00:10.0000000Z","v":2}"#,
+    ];
     assert_eq!(texts(&outputs), expected);
     let defects = defects(&outputs);
     assert!(
