@@ -99,7 +99,9 @@ def error_of(future: Any) -> int:
 def admin() -> None:
     """Topics are named streams, which only a policy with that permission can create and delete."""
     owner, service, name = AdminClient(settings("iothubowner")), AdminClient(settings()), unique("py-admin")
-    topic = NewTopic(name, num_partitions=2, replication_factor=3, config={"retention.ms": "60000"})
+    too_safe = owner.create_topics([NewTopic(name, 2, 3)], request_timeout=WAIT_S)[name]
+    equal(error_of(too_safe), KafkaError.INVALID_REPLICATION_FACTOR, "three replicas on one node")
+    topic = NewTopic(name, num_partitions=2, replication_factor=1, config={"retention.ms": "60000"})
     refused = service.create_topics([topic], request_timeout=WAIT_S)[name]
     equal(error_of(refused), KafkaError.TOPIC_AUTHORIZATION_FAILED, "creation by the policy service")
     owner.create_topics([topic], request_timeout=WAIT_S)[name].result()
@@ -190,7 +192,7 @@ def retention() -> None:
     for count in (1, 2):
         expect("PATCH", f"/twins/{device}", body={"tags": {"count": count}})
         runner.made(device=device, source="twinChangeEvents", count=count)
-    runner.fleetline(arguments=["cluster", "retention", "1s", "1GiB"])
+    runner.fleetline(arguments=["cluster", "retention", "1s", "1GiB", "--yes"])
     partition, caught_up = TopicPartition(topic, first.partition()), first.offset() + 1
 
     def start_of_log() -> int:

@@ -82,6 +82,7 @@ def connect_config(port: int, name: str) -> Settings:
     return {
         **{prefix + key: value for prefix in prefixes for key, value in security.items()},
         **{f"{kind}.storage.topic": f"{name}-{kind}" for kind in ("config", "offset", "status")},
+        **{f"{kind}.storage.replication.factor": -1 for kind in ("config", "offset", "status")},
         "offset.storage.partitions": 2,
         "status.storage.partitions": 1,
         "bootstrap.servers": settings()["bootstrap.servers"],

@@ -3,6 +3,7 @@
 import json
 import re
 import threading
+import time
 import urllib.parse
 
 from kit import Inbox, case, equal, expect, invoke, main, patch_desired, runner, send_command, until
@@ -40,7 +41,7 @@ def command_topic():
         "iothub-ack": "none",
         "iothub-contenttype": "application/json",
         "iothub-contentencoding": "utf-8",
-        "iothub-expiry": "2036-01-01T00:00:00Z",
+        "iothub-expiry": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 86_400)),
         "iothub-app-a&b%": "1=2&3/4",
         "iothub-app-x": "+ %",
     }

@@ -49,15 +49,16 @@ def bodies() -> None:
 
 @case("workflows.request.ignored", "lone")
 def ignored() -> None:
-    """An unenforced part of `accessControl` gets a warning, and a response can't change how browsers reach the hub."""
+    """An unenforced part of `accessControl` is refused, and a response can't change how browsers reach the hub."""
     headers = {"alt-svc": "clear", "strict-transport-security": "max-age=0", "x-own": "kept"}
     definition = chain(Reply={"type": "Response", "inputs": {"statusCode": 200, "headers": headers}})
     rules = {"triggers": {"sasAuthenticationPolicy": {"state": "Disabled"}}}
     body = {"properties": {"definition": definition, "accessControl": rules}}
     with deployed({"w": chain()}) as app:
         for method, path in (("POST", "w/validate"), ("PUT", "w")):
-            warnings = (expect(method, f"/workflows/{app}/{path}", body=body) or {})["warnings"]
-            assert any("triggers.sasAuthenticationPolicy" in warning["message"] for warning in warnings), warnings
+            refusal = expect(method, f"/workflows/{app}/{path}", (400,), body=body)
+            assert "triggers.sasAuthenticationPolicy" in str(refusal), refusal
+        expect("PUT", f"/workflows/{app}/w", body={"properties": {"definition": definition}})
         received = call(trigger_url(f"{app}/w"))["headers"]
         equal([name for name, value in headers.items() if received.get(name) == value], ["x-own"], "the headers")
 

@@ -159,7 +159,7 @@ final class Kafka {
         try (Admin admin = Admin.create(settings("iothubowner"))) {
             var withOperations = new DescribeClusterOptions().includeAuthorizedOperations(true);
             equal(admin.describeCluster(withOperations).nodes().get().size(), 1, "brokers");
-            NewTopic topic = new NewTopic(name, 2, (short) 3).configs(Map.of("cleanup.policy", "compact"));
+            NewTopic topic = new NewTopic(name, 2, (short) 1).configs(Map.of("cleanup.policy", "compact"));
             admin.createTopics(List.of(topic)).all().get();
             var again = admin.createTopics(List.of(topic)).all();
             fails("a second creation", TopicExistsException.class, () -> again.get());
