@@ -213,6 +213,7 @@ test("an alarm, a device and a rule are muted, and a mute is ended", async (page
   await submit(page, "Mute");
   await page.locator(".alarm-card.critical .badge", { hasText: "muted" }).waitFor();
   await go(page, `#/devices/${METER}`);
+  await page.locator(".alarm-card.critical", { hasText: /New alarms of hot are muted until .*New valve/ }).waitFor();
   await press(page, "Mute device");
   await submit(page, "Mute");
   await go(page, "#/alarm-rules");
