@@ -20,7 +20,10 @@ const TYPES: &str = "WITH RECURSIVE typed (name, type, is_array) AS (\
     FROM typed JOIN pg_type ON pg_type.oid = type WHERE typtype = 'd' OR typcategory = 'A') \
     SELECT name::text, type, is_array FROM typed";
 
-const NO_NUMBER: &str = "it is not a number";
+// These reasons have the codes with which the server would refuse the value.
+const NO_NUMBER: &str = "it is not a number (SQLSTATE 22P02)";
+const NO_INTEGER: &str = "it is not a whole number of 64 bits (SQLSTATE 22P02)";
+const TOO_LARGE: &str = "the number is too large for the column's type (SQLSTATE 22003)";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -153,9 +156,9 @@ impl Columns {
         };
         Ok(match kind {
             Kind::Integer(bits) => {
-                let integer = parse_integer(&text).ok_or("it is not a whole number of 64 bits")?;
+                let integer = parse_integer(&text).ok_or(NO_INTEGER)?;
                 if !matches!(integer >> (bits - 1), -1 | 0) {
-                    return Err("the number is too large for the column's type");
+                    return Err(TOO_LARGE);
                 }
                 (value.is_string() || text.contains(['.', 'e', 'E'])).then(|| integer.to_string())
             }
