@@ -7,7 +7,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use fleetline_expression::closest;
-use fleetline_values::{LogLevel as LevelName, parse_bool, parse_log_level, parse_time, parse_time_span};
+use fleetline_values::{
+    LogLevel as LevelName, parse_bool, parse_dotnet_time, parse_log_level, parse_time_span,
+};
 use fleetline_worker::LogLevel;
 use http::header::STRICT_TRANSPORT_SECURITY;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -256,8 +258,8 @@ fn initial(reader: &mut Reader<'_>) -> Initial {
         Some("fromstart") => {}
         Some("fromend") => return Initial::End,
         Some("fromenqueuedtime") if has_time => {
-            let time =
-                reader.read(&of_time, "a time such as 2027-03-01T12:00:00Z", |text| parse_time(text).ok());
+            let time = reader
+                .read(&of_time, "a time such as 2027-03-01T12:00:00Z", |text| parse_dotnet_time(text).ok());
             return time.map_or(Initial::Start, Initial::Time);
         }
         Some("fromenqueuedtime") => reader.invalid.push(format!("host.json: {of_time} is missing")),
