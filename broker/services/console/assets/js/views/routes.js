@@ -63,7 +63,7 @@ function edit(stored, route, onSaved) {
   name.readOnly = route !== null;
   const source = select(SOURCES.map((value) => [value, value]), route?.source);
   const format = select(FORMATS, route?.decode ?? "");
-  const texts = { filter: input("filter"), stream: input("stream"), condition: input("condition"), each: input("each"), select: input("select"), window: input("window"), groupBy: input("groupBy") };
+  const texts = { filter: input("filter"), stream: input("stream"), condition: input("condition"), each: input("each"), select: input("select"), window: input("window"), groupBy: input("groupBy"), time: input("time") };
   const endpoints = textInput({ value: route?.endpointNames.join(", ") ?? "", required: true });
   const ofSource = h("div");
   const showSource = () => fill(ofSource, source.value === "Topics" && labeled("Topic filter", texts.filter), source.value === "Stream" && labeled("Stream", texts.stream));
@@ -93,6 +93,7 @@ function edit(stored, route, onSaved) {
       labeled("Select", texts.select, "Optional. The fields that replace the body, such as `$body.temp AS celsius`."),
       labeled("Window", texts.window, "Optional. A length from `10s` to `1h`. Each sender then has one output per window, with aggregates such as `AVG($body.temp) AS temp`."),
       labeled("Group by", texts.groupBy, "Optional. Values that divide each sender's window, such as `$item.name`."),
+      labeled("Time", texts.time, "Optional. The time that windows follow, such as `$body.time`, or `device` for the creation time of a message."),
       labeled("Endpoints", endpoints, `Separated by commas. The hub's endpoints: ${known}.`),
       store.session.may.testRoutes && h("div", null, button("Test on the last hour", test)), result,
     ],
@@ -160,6 +161,7 @@ function definition(stored, name, refresh) {
     ["Select", code(found.select)],
     found.window && ["Window", code(found.window)],
     found.groupBy && ["Group by", code(found.groupBy)],
+    found.time && ["Time", code(found.time)],
   ])));
 }
 
