@@ -50,7 +50,12 @@ async fn send_number(hub: &MemoryHub, number: usize) -> Sent {
     Sent { time_ms: hub.now_ms(), device, body }
 }
 
+/// Whether the message counts in its window. A value that isn't a number makes a dead letter instead.
 fn is_selected(route: &str, body: &Value) -> bool {
+    is_matched(route, body) && !body["v"].is_string()
+}
+
+fn is_matched(route: &str, body: &Value) -> bool {
     if route == "most" { body.get("skip").is_none() } else { body["v"].as_f64().is_some_and(|v| v > 0.0) }
 }
 
@@ -148,7 +153,12 @@ async fn follow_with(
 }
 
 fn outputs_of(selections: &[Selection]) -> impl Iterator<Item = &Output> {
-    selections.iter().flat_map(|selection| &selection.outputs)
+    selections.iter().flat_map(|selection| &selection.outputs).filter(|output| output.defect.is_none())
+}
+
+fn dead_letter_offsets(selections: &[Selection]) -> Vec<u64> {
+    let outputs = selections.iter().flat_map(|selection| &selection.outputs);
+    outputs.filter(|output| output.defect.is_some()).map(|output| output.message.offset.0).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -169,7 +179,10 @@ async fn window_results_and_their_ids_depend_neither_on_the_position_nor_on_the_
             assert_eq!(rows, expected[skipped..], "from {from} with {limit} bytes");
             assert_eq!(outputs_of(&selections).map(Output::id).collect::<Vec<_>>(), ids[skipped..]);
 
-            let is_match = |sent: &&Sent| is_selected("most", &sent.body);
+            let unconverted = (from..MESSAGES as u64).filter(|at| sent[*at as usize].body["v"].is_string());
+            assert_eq!(dead_letter_offsets(&selections), unconverted.collect::<Vec<_>>());
+
+            let is_match = |sent: &&Sent| is_matched("most", &sent.body);
             let matched = sent[from as usize..].iter().filter(is_match).count() as u64;
             assert_eq!(selections.iter().map(|selection| selection.matched).sum::<u64>(), matched);
             assert!(selections.iter().all(|selection| selection.late == 0));
