@@ -68,9 +68,9 @@ impl Suspects {
         self.proof = Some(Proof { at: Instant::now(), until, failed, error: error_kind(reason).to_owned() });
     }
 
-    /// Whether this record has already waited behind an earlier dead letter.
-    pub(super) fn has_waited(&self, offset: u64) -> bool {
-        self.proof.as_ref().is_some_and(|proof| offset < proof.until)
+    /// Whether this record has already waited behind an earlier dead letter with the same error.
+    pub(super) fn has_waited(&self, offset: u64, reason: &str) -> bool {
+        self.proof.as_ref().is_some_and(|proof| offset < proof.until && error_kind(reason) == proof.error)
     }
 
     /// Whether a record that has just failed needs no further witness: it has also failed before the last witness, or it repeats its

@@ -103,7 +103,7 @@ impl Run {
             return Ok(Err(failure));
         }
         let is_flapping = || results.has_recovered(options.witness_wait);
-        let has_waited = progress.suspects.has_waited(record.offset) && !is_flapping();
+        let has_waited = progress.suspects.has_waited(record.offset, &failure.reason) && !is_flapping();
         let is_expected = has_waited || progress.suspects.contains(&sender);
         let wait = if has_waited { Duration::ZERO } else { options.witness_wait };
         let mut lookahead = Lookahead::new(function, self.partition, sender, record.offset + 1, wait);
