@@ -67,6 +67,18 @@ impl Expr {
         Expr::Constant(Literal(Some(value)))
     }
 
+    /// The path and its final index, if the expression only reads such a field.
+    pub(crate) fn as_field(&self) -> Option<(&Path, Option<usize>)> {
+        match self {
+            Expr::Field(path) => Some((path, None)),
+            Expr::Element(path, steps) => match steps[..] {
+                [Step::Index(index)] => Some((path, Some(index))),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     /// Its operands and arguments. Their order is part of the stored IDs of an alarm rule's clauses.
     pub(crate) fn parts(&self) -> Vec<&Expr> {
         match self {

@@ -156,14 +156,24 @@ impl Clause {
         self.has_default
     }
 
-    /// The result for a row. It is unknown if a value is missing or null, or can't be compared. Values compare as in
-    /// routes.
+    /// The result for a row. It is unknown if a value is missing or null, or can't be compared. Only a comparison
+    /// with the constant `null` has a result for null. Other values compare as in routes.
     pub fn test(&self, row: &dyn Row) -> Option<bool> {
+        self.evaluate(row, true)
+    }
+
+    fn evaluate(&self, row: &dyn Row, is_null_unknown: bool) -> Option<bool> {
         let evaluation = Evaluation::of_message(row);
+        let is_unknown = |value: &Value| is_null_unknown && value.is_null();
+        let is_null = |literal: &Literal| matches!(literal.0, Some(Value::Null));
         let is_true = match &self.expr {
             Expr::Compare(operand, ..) | Expr::In { operand, .. } if is_past_end(operand, row) => false,
             Expr::Compare(left, comparison, right) => {
                 let (one, other) = (evaluation.value(left)?, evaluation.value(right)?);
+                let names_null = |side: &Expr| matches!(side, Expr::Constant(it) if is_null(it));
+                if (is_unknown(&one) || is_unknown(&other)) && !names_null(left) && !names_null(right) {
+                    return None;
+                }
                 let is_equality = matches!(comparison, Comparison::Equal | Comparison::NotEqual);
                 let rules_out = |side: &Expr, value| matches!(side, Expr::Constant(it) if differs(it, value));
                 let is_other_kind = is_equality && (rules_out(left, &other) || rules_out(right, &one));
@@ -171,6 +181,9 @@ impl Clause {
             }
             Expr::In { operand, list, negated } => {
                 let value = evaluation.value(operand)?;
+                if is_unknown(&value) && !list.iter().any(is_null) {
+                    return None;
+                }
                 let equals = |item: &Literal| {
                     compare_in_message(&value, Comparison::Equal, item.0.as_ref()?)
                         .or(differs(item, &value).then_some(false))
@@ -185,9 +198,9 @@ impl Clause {
         Some(is_true != self.is_negated)
     }
 
-    /// Like [`Clause::test`], but an impossible comparison is false, as in routes.
+    /// Like [`Clause::test`], but as in routes: an impossible comparison is false, and null is unequal to other values.
     pub fn holds(&self, row: &dyn Row) -> bool {
-        self.test(row).unwrap_or(self.is_negated)
+        self.evaluate(row, false).unwrap_or(self.is_negated)
     }
 
     /// The constant with which the clause compares this path. Strings count only if they are tested for equality.
@@ -255,7 +268,12 @@ mod tests {
             ("t[0] = 'E1'", json!([null]), None),
             ("t = null", json!(1), Some(false)),
             ("t != null", json!(null), Some(false)),
-            ("t != 'ok'", json!(null), Some(true)),
+            ("t != 'ok'", json!(null), None),
+            ("t != 0", json!(null), None),
+            ("0 != t", json!(null), None),
+            ("t NIN [0]", json!(null), None),
+            ("t = null", json!(null), Some(true)),
+            ("t NIN [0, null]", json!(null), Some(false)),
             ("t != 'ok'", json!(17), Some(true)),
             ("t != 'ok'", json!(false), Some(true)),
             ("t != 'ok'", json!({ "code": 17 }), Some(true)),
@@ -278,6 +296,14 @@ mod tests {
         ] {
             let (logic, row) = (Expression::parse(condition).unwrap().logic(), json!({ "t": value }));
             assert_eq!(logic.result(|at| logic.clauses()[at].test(&row)), expected, "{condition} on {row}");
+        }
+    }
+
+    #[test]
+    fn a_clause_holds_for_null_as_in_routes() {
+        for condition in ["t != 0", "t NIN [0]"] {
+            let logic = Expression::parse(condition).unwrap().logic();
+            assert!(logic.clauses()[0].holds(&json!({ "t": null })), "{condition}");
         }
     }
 

@@ -144,6 +144,11 @@ impl Expression {
         &self.paths
     }
 
+    /// The path and its final index, if the expression only reads such a field, as `$topic[1]` does.
+    pub fn as_field(&self) -> Option<(&Path, Option<usize>)> {
+        self.expr.as_field()
+    }
+
     /// The text that was parsed.
     pub fn text(&self) -> &str {
         &self.paths.text
@@ -262,6 +267,35 @@ impl Projection {
         &self.paths
     }
 
+    /// The entries outside aggregates, with their names.
+    fn plain_values(&self) -> impl Iterator<Item = (String, &Expr)> {
+        let named = self.names().zip(&self.columns);
+        named.filter(|(_, column)| column.aggregate.is_none()).map(|(name, column)| (name, &column.expr))
+    }
+
+    /// [`Expression::as_field`] of the entry with this name.
+    pub fn as_field(&self, name: &str) -> Option<(&Path, Option<usize>)> {
+        self.plain_values().find(|(own, _)| own == name)?.1.as_field()
+    }
+
+    /// Whether each expression of `key` is selected under one of these names.
+    pub fn selects_key(&self, key: &GroupingKey, names: &[String]) -> bool {
+        key.values
+            .iter()
+            .all(|value| self.plain_values().any(|(name, expr)| expr == value && names.contains(&name)))
+    }
+
+    /// The names of the entries that read a path which `is_wanted` accepts. A name can be repeated.
+    pub fn names_reading(&self, is_wanted: impl Fn(&Path) -> bool) -> Vec<String> {
+        let found = self.paths.found.iter().filter(|(path, _)| is_wanted(path));
+        found.filter_map(|(_, at)| serde_json::from_str(&self.column_at(*at).name).ok()).collect()
+    }
+
+    /// The entry that contains this byte offset of the text.
+    fn column_at(&self, at: usize) -> &Column {
+        &self.columns[self.starts.partition_point(|start| *start <= at).saturating_sub(1)]
+    }
+
     /// `key` with the entries outside aggregates that read a path which `is_label` accepts. `None` if that has no values.
     pub fn extend_key(
         &self,
@@ -274,7 +308,7 @@ impl Projection {
         };
         let mut key = key.unwrap_or_else(empty);
         for (_, at) in self.paths.found.iter().filter(|(path, _)| is_label(path)) {
-            let column = &self.columns[self.starts.partition_point(|start| start <= at).saturating_sub(1)];
+            let column = self.column_at(*at);
             if column.aggregate.is_none() && !key.values.contains(&column.expr) {
                 key.values.push(column.expr.clone());
             }

@@ -52,7 +52,7 @@ pub use fleetline_settings::definitions::routing as setting;
 pub use message::{Message, Origin};
 pub use output::{Output, Scope};
 pub use position::Position;
-pub use rule::groups::Window;
+pub use rule::groups::{LEFT_OUT, Window};
 pub use rules::{Counts, FALLBACK_ROUTE, Inputs, InvalidRule, RouteCount, Rules, twin_paths};
 pub use sparkplug::Birth;
 pub use template::Template;

@@ -13,13 +13,14 @@ use fleetline_types::partition_of_key;
 use crate::body::BodyError;
 use crate::budget::Budget;
 use crate::row::{ItemRow, MessageRow};
+use crate::series::Labeled;
 use crate::setting::{Decode, InvalidField, ParsedRoute, Route, Source};
 use crate::{Message, Origin};
 
 /// The most outputs that a route makes from one message.
 pub(crate) const OUTPUTS_MAX: usize = 25_000;
 /// The most bytes of one selected object.
-const OBJECT_BYTES_MAX: usize = 1 << 20;
+pub(crate) const OBJECT_BYTES_MAX: usize = 1 << 20;
 /// The most bytes that a route selects from one message.
 const SELECTED_BYTES_MAX: usize = 8 << 20;
 /// A condition has few names for its length, so this many properties add one unit of work for each of its bytes.
@@ -37,6 +38,8 @@ pub(crate) struct Rule {
     pub(crate) decode: Option<Decode>,
     /// The option `allowNonJson` of the endpoint for which the route is evaluated.
     pub(crate) allows_non_json: bool,
+    /// What that endpoint's tags tell apart, if it is InfluxDB with `timeField`.
+    pub(crate) labeled: Labeled,
     pub(crate) parsed: ParsedRoute,
     /// The names in `select`.
     pub(crate) declared: Arc<[String]>,
@@ -104,6 +107,7 @@ impl Rule {
             stream: route.stream.to_ascii_lowercase().into(),
             decode: route.decode,
             allows_non_json: false,
+            labeled: Labeled::default(),
             declared: parsed.select.iter().flat_map(Projection::names).collect(),
             parsed,
             reads_twin,

@@ -151,7 +151,7 @@ impl Rules {
         for rule in &mut routes {
             rule.allows_non_json = definition.is_some_and(|found| found.allow_non_json);
         }
-        let series = definition.and_then(|found| Series::of(&found.kind, &routes));
+        let series = definition.and_then(|found| Series::of(&found.kind, &mut routes));
         let of_fallback = fallback.iter().flat_map(|fallback| fallback.others.iter().chain([&fallback.rule]));
         twin_paths.extend(routes.iter().chain(of_fallback).flat_map(Rule::twin_paths));
         let template_reads = definition.map_or(0, |found| body_reads(&found.kind));
@@ -179,6 +179,11 @@ impl Rules {
     pub(crate) fn reading<'a>(&'a self, message: &'a Message) -> impl Iterator<Item = &'a Rule> {
         let source = message.source();
         self.routes.iter().filter(move |rule| source.is_some_and(|source| rule.reads(source, message)))
+    }
+
+    /// Whether the route with this name has a window, and reads the message.
+    pub fn aggregates(&self, route: &str, message: &Message) -> bool {
+        self.window_ms.is_some() && self.reading(message).any(|rule| *rule.name == *route)
     }
 
     /// Appends the outputs of a message, given each route with its outcome.
@@ -498,7 +503,7 @@ impl<'a> Sink<'a> {
         let count = outputs.len() as u32;
         if count > 1 {
             if let Some(series) = &self.rules.series {
-                series.number_items(outputs);
+                series.name_routes(outputs);
             }
             for output in outputs {
                 output.fingerprint = self.fingerprint;

@@ -47,6 +47,11 @@ pub trait Owner: Send + Sync + 'static {
     /// A held message follows the rules of a backlog, and a resent dead letter follows the current rules.
     async fn rebuild(&self, offset: Offset, sender: &str, is_held: bool) -> Result<Outputs, HubError>;
 
+    /// Whether a window of this route has evaluated a record without a defect, given that the owner's loop has passed the record.
+    async fn has_aggregated(&self, _offset: Offset, _route: &str) -> Result<bool, HubError> {
+        Ok(false)
+    }
+
     /// Makes sure that no later leader reads the records before `next` again. Fails if there is a later leader.
     /// This is called only for a destination that stores positions.
     async fn save_checkpoint(&self, _next: Offset) -> Result<(), HubError> {

@@ -24,7 +24,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::Offsets;
 use fleetline_hub::stream::HubError;
-use fleetline_routes::{Output, Scope};
+use fleetline_routes::{LEFT_OUT, Output, Scope};
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{Offset, PartitionId};
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -99,6 +99,11 @@ pub(crate) fn decode<O: DeserializeOwned>(key: &str, value: &[u8]) -> Result<Par
 }
 
 impl<O> Parked<O> {
+    /// Whether it is a message or an item that the results of its window lack. Only a replay can add it to them.
+    fn is_left_out(&self) -> bool {
+        !self.is_held && self.reason.starts_with(LEFT_OUT)
+    }
+
     /// Whether it was last written before the replay that has started this generation. A generation is the time of its replay.
     fn precedes(&self, generation: u64) -> bool {
         match self.generation {
@@ -150,6 +155,10 @@ impl Parked {
     /// The outputs to send. `rebuilt` has the outputs that the owner makes of the record now. They are preferred, so that a
     /// corrected route repairs its parked messages.
     pub(crate) fn outputs(&self, id: ParkedId, rebuilt: &[Output]) -> Vec<Output> {
+        // Such a letter stands for all items that its message lacks, and they can belong to the results of other messages.
+        if self.is_left_out() && self.output.is_some() {
+            return self.output.iter().cloned().collect();
+        }
         let mut rebuilt: Vec<Output> =
             rebuilt.iter().filter(|output| self.stands_for(&output.route, output.scope)).cloned().collect();
         if self.is_held && rebuilt.len() > 1 {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_hub::stream::HubError;
-use fleetline_routes::Rules;
+use fleetline_hub::viewer::Viewer;
+use fleetline_routes::{Output, Rules, Scope};
 use fleetline_runtime::cursor::{Checkpoint, CursorStore};
 use fleetline_runtime::page::Page;
 use fleetline_types::{Offset, PartitionId, Term};
@@ -15,6 +16,7 @@ use crate::active_endpoint::{ActiveEndpoint, Target};
 use crate::call_limits::Outlet;
 use crate::owner::{Outputs, Owner};
 use crate::partitions::group_name;
+use crate::records::messages_of;
 use crate::route_matching::{Selection, Selector};
 use crate::route_versions::reader::Reader;
 
@@ -92,6 +94,27 @@ impl Owner for RouteOwner {
         let selector = Selector { reader, is_resend: true, ..Selector::of(&self.reader, &rules) };
         let selection = selector.select(&page, page.first).await?;
         Ok(outputs_of(&page, selection))
+    }
+
+    async fn has_aggregated(&self, offset: Offset, route: &str) -> Result<bool, HubError> {
+        let mut page = self.read(offset, 1, Duration::ZERO).await?;
+        page.next = page.next.min(Offset(offset.0 + 1));
+        let message =
+            messages_of(&page, &self.reader.origin, Viewer::HUB).find(|found| found.offset == offset);
+        // The endpoint has passed the records before its start without evaluating them.
+        let Some(message) = message.filter(|found| found.enqueued.0 >= self.reader.windows.start_ms) else {
+            return Ok(false);
+        };
+        let rules = self.rules()?;
+        if !self.reader.span(page.first..page.next).await?.rules_or(&rules).aggregates(route, &message) {
+            return Ok(false);
+        }
+        let selector = Selector { is_resend: true, ..Selector::of(&self.reader, &rules) };
+        let selection = selector.select(&page, page.first).await?;
+        let has_defect = |output: &Output| {
+            output.defect.is_some() && (*output.route == *route || output.scope == Scope::Message)
+        };
+        Ok(selection.wait.is_none() && selection.lost == 0 && !selection.outputs.iter().any(has_defect))
     }
 
     async fn save_checkpoint(&self, next: Offset) -> Result<(), HubError> {

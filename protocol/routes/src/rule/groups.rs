@@ -15,6 +15,9 @@ use crate::row::MessageRow;
 
 /// The most bytes of the values that tell groups apart.
 const KEY_BYTES_MAX: usize = 1024;
+/// Begins the defect of a message or an item that belongs to no group. Stored dead letters are recognized by it, so it must not change.
+pub const LEFT_OUT: &str =
+    "left out of its window, so correct the route and replay the endpoint instead of resending: ";
 
 /// An interval of time. Windows begin at the multiples of their length since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,7 +139,7 @@ impl Rule {
     /// Counts an error of the route, and returns the reason of the dead letter.
     fn left_out(&self, message: &MessageRow<'_>, cause: &str) -> String {
         message.set_error();
-        format!("the route {} {cause}; the results of the window lack this message or item", self.name)
+        format!("{LEFT_OUT}the route {} {cause}", self.name)
     }
 
     /// The results of the groups that begin in a message, and its defect. Each entry has its first item, and its window and

@@ -46,6 +46,8 @@ fn a_point_names_its_sender_unless_a_tag_does() {
     let body = r#"{"t":1782864000,"site":"b","id":"pump"}"#;
     let of_module = from_device(&[(SystemProperty::ConnectionModuleId, "m")], &[], body.as_bytes());
     let (device, topic) = (telemetry(body), published("meter/a\\b/7", body));
+    let of_component = from_device(&[(SystemProperty::Component, "c")], &[], body.as_bytes());
+    let measured = |name: &str| json!({ "kind": "influxdb", "timeField": "t", "measurement": name });
     let without_sender = json!({ "kind": "influxdb", "timeField": "t", "senderTag": false });
     for (message, select, endpoint, expected) in [
         (&device, "$connectionDeviceId AS d", influx(&[]), "sender=pump"),
@@ -56,6 +58,14 @@ fn a_point_names_its_sender_unless_a_tag_does() {
         (&device, "$body.site", without_sender, ""),
         (&device, "$body.site", json!({ "kind": "influxdb" }), ""),
         (&of_module, "$connectionDeviceId AS d", influx(&["d"]), "module=m"),
+        (&of_component, "$connectionDeviceId AS d", influx(&["d"]), "component=c"),
+        (&of_component, "$connectionDeviceId AS d, $dt-subject AS c", influx(&["d", "c"]), ""),
+        (&device, "$connectionDeviceId AS d, $body.id", influx(&["id"]), "sender=pump"),
+        (&device, "LOWER($connectionDeviceId) AS d", influx(&["d"]), "sender=pump"),
+        (&device, "$connectionDeviceId AS d", measured("of_${d}"), ""),
+        (&device, "$body.site", measured("${$connectionDeviceId}"), ""),
+        (&topic, "$topic AS a", influx(&["a"]), ""),
+        (&topic, "$topic[1] AS a", influx(&["a"]), "sender=meter/a%5Cb/7"),
         (&topic, "$topic[1] AS a, $topic[2] AS b", influx(&["a", "b"]), ""),
         (&topic, "$topic[2] AS b", influx(&["b"]), "sender=meter/a%5Cb/7"),
     ] {
@@ -72,26 +82,69 @@ fn a_point_names_its_sender_unless_a_tag_does() {
 }
 
 #[test]
-fn only_items_that_would_overwrite_a_value_are_numbered() {
-    let route =
-        json!({ "each": "$body.list", "select": "$connectionDeviceId AS d, $item.t, $item.v, $item.of" });
+fn a_value_that_equals_a_level_of_the_topic_does_not_name_the_sender() {
+    let route = json!({ "source": "Topics", "filter": "plant/+/+", "select": "$body.t, $topic[1] AS line, $body.phase" });
+    let message = published("plant/1/2", r#"{"t":1782864000,"phase":2}"#);
+    assert_eq!(
+        tags(&evaluate(&rules_of(route, &influx(&["line", "phase"])), &message).0),
+        ["sender=plant/1/2"]
+    );
+}
+
+#[test]
+fn an_item_has_its_own_key_whatever_the_other_items_are() {
+    let body =
+        r#"{"t":1782864000,"list":[{"v":"n/a"},{"v":2},{"v":2}],"bus":{"a":[1,1],"b":[1]},"one":[{"v":1}]}"#;
+    for (each, value, expected) in [
+        ("$body.list", "$item.v * 1", &["", "item=1", "item=2"][..]),
+        ("$body.list", "AS_NUMBER($item.v) ?? -1", &["item=0", "item=1", "item=2"]),
+        ("$body.one", "$item.v", &["item=0"]),
+        ("$body.bus.*[*]", "$item", &["item=a.0", "item=a.1", "item=b.0"]),
+    ] {
+        let route =
+            json!({ "each": each, "select": format!("$connectionDeviceId AS d, $body.t, {value} AS v") });
+        assert_eq!(
+            tags(&evaluate(&rules_of(route, &influx(&["d"])), &telemetry(body)).0),
+            expected,
+            "{each}"
+        );
+    }
+}
+
+#[test]
+fn items_with_their_own_time_or_tags_have_their_key_if_they_share_a_point() {
     let list = json!([
-        { "t": 1, "v": 1 }, { "t": 2, "v": 2 }, { "t": 1, "v": 3 }, { "t": 1, "v": 4 }, { "t": 2, "v": 2 },
-        { "t": 1, "v": 5, "of": { "id": "x" } }, { "v": 6 }, { "v": 7 },
+        { "t": 1_782_864_000, "v": "n/a" }, { "t": "2026-07-01T00:00:00Z", "v": 1 }, { "t": 2, "v": 2 }, { "t": 2, "v": 2 },
+        { "t": 2, "v": 5, "of": { "id": "x" } }, { "t": 3, "v": 6 }, { "v": 7 }, { "v": 8 },
     ]);
     let message = telemetry(&json!({ "list": list }).to_string());
-    let outputs = evaluate(&rules_of(route, &influx(&["d", "of_id"])), &message).0;
-    assert_eq!(tags(&outputs), ["", "", "item=1", "item=2", "", "", "", ""]);
-    let stored: Output = serde_json::from_value(json!(outputs[2])).unwrap();
-    assert_eq!(stored.tags, outputs[2].tags);
+    for (value, first) in [("$item.v * 1", ""), ("AS_NUMBER($item.v) ?? -1", "item=0")] {
+        let select = format!("$connectionDeviceId AS d, $item.t, {value} AS v, $item.of");
+        let rules = rules_of(json!({ "each": "$body.list", "select": select }), &influx(&["d", "of_id"]));
+        let outputs = evaluate(&rules, &message).0;
+        assert_eq!(tags(&outputs), [first, "item=1", "item=2", "item=3", "", "", "", ""]);
+        let stored: Output = serde_json::from_value(json!(outputs[2])).unwrap();
+        assert_eq!(stored.tags, outputs[2].tags);
+    }
+}
+
+#[test]
+fn routes_that_would_overwrite_each_other_are_named() {
+    for (second, expected) in [("$body.b AS v", ["route=a", "route=b"]), ("$body.b", [""; 2])] {
+        let routes = [("a", "$body.a AS v"), ("b", second)].map(|(name, value)| {
+            json!({ "name": name, "endpointNames": ["e"], "select": format!("$connectionDeviceId AS d, $body.t, {value}") })
+        });
+        let rules = rules(json!({ "routes": routes, "endpoints": { "e": influx(&["d"]) } }), "e");
+        assert_eq!(tags(&evaluate(&rules, &telemetry(r#"{"t":1782864000,"a":1,"b":2}"#)).0), expected);
+    }
 }
 
 #[test]
 fn the_result_of_a_window_names_its_group_unless_a_tag_does() {
-    let select = "$connectionDeviceId AS d, $windowStart AS t, $item.name, AVG($item.v) AS v";
+    let select = "$connectionDeviceId AS d, $windowStart AS t, $item.name, 'a' AS c, AVG($item.v) AS v";
     let route = json!({ "window": "10s", "each": "$body.list", "groupBy": "$item.name", "select": select });
     let message = telemetry(r#"{"list":[{"name":"a","v":1},{"name":"b","v":1},{"v":1}]}"#);
-    for (labels, expected) in [(&["d"][..], ["group=a", "group=b", ""]), (&["d", "name"], [""; 3])] {
+    for (labels, expected) in [(&["d", "c"][..], ["group=a", "group=b", ""]), (&["d", "name"], [""; 3])] {
         let (rules, inputs) = (rules_of(route.clone(), &influx(labels)), Inputs::default());
         let window = Window::at(message.enqueued, 10_000);
         let (mut aggregation, mut outputs) = (Aggregation::new(window, usize::MAX), Vec::new());

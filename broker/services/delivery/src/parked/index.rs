@@ -49,6 +49,7 @@ pub(super) struct Slot {
     /// False while its document is being written.
     is_stored: bool,
     precedes_replay: bool,
+    is_left_out: bool,
 }
 
 fn counted_bytes(bytes: usize) -> u32 {
@@ -71,6 +72,7 @@ impl Slot {
             retries: parked.retries,
             is_stored: true,
             precedes_replay: parked.precedes(generation),
+            is_left_out: parked.is_left_out(),
         }
     }
 
@@ -84,6 +86,7 @@ impl Slot {
             retries: 0,
             is_stored: false,
             precedes_replay: false,
+            is_left_out: false,
         }
     }
 
@@ -94,6 +97,7 @@ impl Slot {
             is_waiting: self.state == State::Resent,
             is_stored: self.is_stored,
             precedes_replay: self.precedes_replay,
+            is_left_out: self.is_left_out,
         }
     }
 }

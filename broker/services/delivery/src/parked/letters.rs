@@ -2,7 +2,7 @@
 //!
 //! A full budget can hold very many small letters, so each letter takes only a few numbers here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Bound;
 
@@ -42,6 +42,8 @@ pub(super) struct Letter {
     pub(super) is_stored: bool,
     /// See [`Parked::precedes`](super::Parked::precedes).
     pub(super) precedes_replay: bool,
+    /// See [`Parked::is_left_out`](super::Parked::is_left_out).
+    pub(super) is_left_out: bool,
 }
 
 /// The letters of one owner in one partition.
@@ -53,6 +55,8 @@ pub(super) struct Letters {
     bytes: u64,
     waiting: usize,
     before_replay: usize,
+    /// The letters from before the replay that their windows have left out.
+    left_out: BTreeSet<ParkedId>,
 }
 
 impl Letters {
@@ -91,8 +95,21 @@ impl Letters {
         self.by_id.range(record).filter(|(_, letter)| letter.precedes_replay).map(|(id, _)| *id)
     }
 
+    /// The next letter from before the replay that its window has left out.
+    pub(super) fn left_out_after(&self, last: Option<ParkedId>) -> Option<ParkedId> {
+        self.left_out
+            .range((last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+            .next()
+            .copied()
+    }
+
     /// Replaces or removes a letter.
     pub(super) fn set(&mut self, id: ParkedId, letter: Option<Letter>) {
+        if letter.is_some_and(|letter| letter.precedes_replay && letter.is_left_out) {
+            self.left_out.insert(id);
+        } else {
+            self.left_out.remove(&id);
+        }
         let old = match letter {
             Some(letter) => {
                 self.bytes += u64::from(letter.bytes);

@@ -1,4 +1,4 @@
-//! Deletes the dead letters whose messages a replay has delivered.
+//! Deletes the dead letters whose messages a replay has delivered, or has added to the results of their windows.
 //!
 //! Invariant: only a letter from before the replay is deleted. A destination that stores positions also reports success for an
 //! output that it skips, and after a failover that can be an output that this replay has made a dead letter.
@@ -9,9 +9,11 @@ use std::sync::Arc;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Position, Scope};
 use fleetline_runtime::documents::Versioned;
+use fleetline_types::Offset;
 
 use super::store::BULK_DOCUMENTS;
 use super::{Change, ParkedId, Parking};
+use crate::owner::Owner;
 
 /// For each record that has dead letters from before the replay: the routes and scopes of its delivered outputs.
 #[derive(Default)]
@@ -59,6 +61,30 @@ impl Parking {
             self.add_replayed(replayed);
         }
         outcome
+    }
+
+    /// The next unchecked letter that its window has left out, if the replay has passed its record.
+    pub(super) fn next_left_out(&self) -> Option<ParkedId> {
+        let last = *self.last_checked.lock();
+        self.index.lock().letters.left_out_after(last).filter(|id| id.offset < self.passed())
+    }
+
+    /// Deletes the next letter if its window no longer leaves it out. A result is an output of its group's first message, so it is
+    /// delivered or parked when the replay has passed any message of the group.
+    pub(crate) async fn settle_left_out(&self, owner: &dyn Owner) -> Result<(), HubError> {
+        let Some(id) = self.next_left_out() else { return Ok(()) };
+        if let Versioned { version, value: Some(letter) } = self.get(id).await?
+            && letter.is_left_out()
+            && letter.offset == Some(id.offset)
+            && letter.precedes(self.generation)
+            && owner.has_aggregated(Offset(id.offset), &letter.route).await?
+        {
+            self.change(vec![Change { id, version, parked: None }]).await?;
+        }
+        *self.last_checked.lock() = Some(id);
+        // A check can compute a window, so the other chores get a turn before the next letter.
+        self.chores.notify_one();
+        Ok(())
     }
 
     async fn delete_replayed(&self, replayed: &Replayed) -> Result<(), HubError> {

@@ -110,6 +110,8 @@ pub(crate) struct Parking {
     /// Signals the scheduler that letters may be settled, or may be missing from the queues.
     pub(crate) chores: Notify,
     pub(super) replayed: Mutex<Replayed>,
+    /// The last letter that [`Parking::settle_left_out`] has checked.
+    pub(super) last_checked: Mutex<Option<ParkedId>>,
     /// Whether a document without its output has been read or written.
     pub(crate) lacks_outputs: AtomicBool,
     was_full: AtomicBool,
@@ -143,6 +145,7 @@ impl Parking {
             index: Mutex::new(index),
             chores: Notify::new(),
             replayed: Mutex::default(),
+            last_checked: Mutex::default(),
             lacks_outputs: AtomicBool::new(false),
             was_full: AtomicBool::new(false),
             changed: Notify::new(),
@@ -348,8 +351,14 @@ impl Parking {
 
     /// Records that the follower won't read the records before this offset again.
     pub(crate) fn pass(&self, next: Offset) {
-        if self.passed.swap(next.0, Ordering::Relaxed) != next.0 && self.index.lock().has_waiting() {
+        if self.passed.swap(next.0, Ordering::Relaxed) == next.0 {
+            return;
+        }
+        if self.index.lock().has_waiting() {
             self.changed.notify_one();
+        }
+        if self.next_left_out().is_some() {
+            self.chores.notify_one();
         }
     }
 

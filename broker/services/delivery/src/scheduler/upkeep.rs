@@ -61,7 +61,7 @@ impl Scheduler {
                     self.add_outputs().await?;
                     has_added_outputs = true;
                 }
-                Ok::<(), HubError>(())
+                parking.settle_left_out(&*self.owner).await
             };
             if let error @ Err(_) = chores.await {
                 pause_after(error).await;

@@ -126,6 +126,41 @@ async fn a_resent_dead_letter_has_its_own_window_and_the_corrected_select() {
     mock.expect(&[r#"{"sum":3}"#]).await;
 }
 
+/// The second message has two wrong items, and its first item would begin a group.
+#[tokio::test(start_paused = true)]
+async fn only_a_replay_that_counts_all_its_items_settles_a_message_that_was_left_out() {
+    let with = |value: &str| {
+        routing(
+            json!({ "window": "10s", "each": "$body", "select": format!("$item.id, SUM({value}) AS sum") }),
+        )
+    };
+    let (world, mock) = at_full_hour(with("$item.v")).await;
+    let replay = async |since_ms: u64| {
+        assert_eq!(post(&world, "replay", json!({ "sinceMs": since_ms })).await.0, 200);
+        seconds(30).await;
+        parked(&world).await
+    };
+    send_all(&world.hub, "d", &[r#"[{"id":"a","v":1}]"#, r#"[{"id":"b","v":"x"},{"id":"a","v":"y"}]"#]);
+    send(&world.hub, "d", r#"[{"id":"a","v":"y"}]"#);
+    until(async || world.status("out").await["deadLetters"] == 2).await;
+
+    change(&world, with("AS_NUMBER($item.v) ?? 100")).await;
+    post(&world, "dead-letters/resend", json!({ "ids": ["0-1-0", "0-2-0"] })).await;
+    seconds(30).await;
+    let letters = parked(&world).await;
+    let names_remedy = |letter: &Value| letter["reason"].as_str().unwrap().contains("replay the endpoint");
+    assert!(letters.len() == 2 && letters.iter().all(names_remedy), "{letters:?}");
+    assert_eq!(mock.received(), [r#"{"id":"a","sum":1}"#]);
+    assert_eq!(replay(0).await.len(), 2, "a replay that starts later counts nothing");
+
+    change(&world, with("$item.v")).await;
+    assert_eq!(replay(3_600_000).await.len(), 2, "the route is still wrong");
+
+    change(&world, with("AS_NUMBER($item.v) ?? 100")).await;
+    assert_eq!(replay(3_600_000).await.len(), 0);
+    assert_eq!(mock.received()[2..], [r#"{"id":"a","sum":201}"#, r#"{"id":"b","sum":100}"#]);
+}
+
 /// One of these reads gets the former routes. Without them, the first message would be sent instead of the result.
 #[tokio::test(start_paused = true)]
 async fn a_result_is_resent_after_its_route_has_lost_the_window_also_if_a_read_fails() {

@@ -131,6 +131,20 @@ fn invalid_windows_name_their_cause() {
 }
 
 #[test]
+fn updated_results_of_a_window_must_not_be_skipped() {
+    let with = |time: &str, on_conflict: &str| {
+        let mut value = with_route(&json!({ "window": "1m", "time": time, "select": "COUNT(*) AS n" }));
+        value["endpoints"]["e"] = json!({ "kind": "postgres", "url": "postgres://hub@db/plant", "table": "t", "onConflict": on_conflict });
+        value
+    };
+    assert_eq!([problems(&with("", "ignore")), problems(&with("device", "fail"))].concat(), [""; 0]);
+    assert_one_problem(
+        &with("device", "ignore"),
+        "routes[0].time: the endpoint e would skip the updated results of a window: replace its onConflict with upsertKey",
+    );
+}
+
+#[test]
 fn invalid_endpoints_name_their_field() {
     for (endpoint, expected) in [
         (json!({ "kind": "webhook" }), "url: is missing"),

@@ -82,8 +82,24 @@ pub(super) fn route_checks(route: &Route, routing: &Value) -> Vec<(&'static str,
         let checked =
             route.endpoint_names.iter().try_for_each(|name| check_endpoint(name, window_ms, routing));
         checks.push(("window", checked));
+        if !route.time.trim().is_empty() {
+            checks.push((
+                "time",
+                route.endpoint_names.iter().try_for_each(|name| takes_updates(name, routing)),
+            ));
+        }
     }
     checks
+}
+
+/// A late reading updates the result of a window by the device's time.
+fn takes_updates(name: &str, routing: &Value) -> Checked {
+    if routing["endpoints"][name]["onConflict"] == "ignore" {
+        return Err(format!(
+            "the endpoint {name} would skip the updated results of a window: replace its onConflict with upsertKey"
+        ));
+    }
+    Ok(())
 }
 
 fn check_endpoint(name: &str, window_ms: u64, routing: &Value) -> Checked {
