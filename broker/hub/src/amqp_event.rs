@@ -9,8 +9,8 @@ use fleetline_amqp::Writer;
 use fleetline_amqp::message::{MessageWriter, Properties};
 use fleetline_amqp::value::{Map, Value};
 use fleetline_batch::RecordView;
-use fleetline_iothub::bag::SystemProperty;
 use fleetline_iothub::bag::internal::KAFKA_KEY;
+use fleetline_iothub::bag::{KafkaParts, SystemProperty};
 use fleetline_values::parse_time;
 
 use crate::devices::record_origin::{auth_method, sender};
@@ -173,7 +173,9 @@ pub fn event_head(out: &mut Vec<u8>, stored: Stored<'_>, metric: Option<Metric>)
         (SystemProperty::Schema, "iothub-message-schema"),
     ];
     writer.application_properties(|w| {
-        for (name, value) in stored.record.properties() {
+        for (name, value) in
+            KafkaParts::new(stored.record.system_slices()).whole_properties(stored.record.properties())
+        {
             w.string(&String::from_utf8_lossy(&name));
             match std::str::from_utf8(&value) {
                 Ok(text) => w.string(text),

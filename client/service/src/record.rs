@@ -1,7 +1,7 @@
 //! Records as the application sees them: borrowed when sent, slices of their batch when received.
 
 use bytes::Bytes;
-use fleetline_iothub::bag::SystemProperty;
+use fleetline_iothub::bag::{KafkaParts, SystemProperty};
 use fleetline_types::{Offset, TimestampMs};
 
 use crate::batch_format::{Opened, RawRecords};
@@ -127,10 +127,11 @@ impl Iterator for Records {
         };
         let offset = self.next;
         self.next = offset.plus(1);
+        let properties = KafkaParts::new(raw.system_slices()).whole_properties(raw.properties()).collect();
         Some(Ok(ReceivedRecord {
             offset,
             system: raw.system().collect(),
-            properties: raw.properties().collect(),
+            properties,
             device: raw.device,
             time: raw.time,
             enqueued: self.enqueued,

@@ -65,6 +65,20 @@ impl<'a> KafkaParts<'a> {
         Some(value)
     }
 
+    /// The stored properties with their whole values, for protocols without null. A null value is empty.
+    pub fn whole_properties<N, V: AsRef<[u8]> + From<Vec<u8>>>(
+        self,
+        stored: impl Iterator<Item = (N, V)>,
+    ) -> impl Iterator<Item = (N, V)> {
+        stored.enumerate().map(move |(index, (name, value))| {
+            let long = match self.header(index, value.as_ref()) {
+                Some(Cow::Owned(long)) => Some(long),
+                _ => None,
+            };
+            (name, long.map_or(value, V::from))
+        })
+    }
+
     /// The properties [`KAFKA_NULLS`] and [`KAFKA_HEADER_REST`] of a copy that begins with the headers whose indexes are `kept`.
     pub fn of_copy(&self, kept: impl Iterator<Item = usize>) -> Vec<(u8, Vec<u8>)> {
         if self.flags == 0 && self.null_headers.is_empty() && self.rests.is_empty() {
@@ -86,6 +100,15 @@ impl<'a> KafkaParts<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn properties_have_the_whole_values_of_long_headers() {
+        let system: [(u8, &[u8]); 3] =
+            [(KAFKA_HEADER_REST, b"\x01c"), (KAFKA_HEADER_REST, b"\x01d"), (KAFKA_NULLS, &[0, 2])];
+        let stored = [("short", b"a".to_vec()), ("long", b"b".to_vec()), ("null", Vec::new())];
+        let whole = KafkaParts::new(system.into_iter()).whole_properties(stored.into_iter());
+        assert_eq!(whole.map(|(_, value)| value).collect::<Vec<_>>(), [&b"a"[..], b"bcd", b""]);
+    }
 
     #[test]
     fn a_copy_without_the_first_header_keeps_the_other_headers() {

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use fleetline_hub::devices::record_origin::{auth_method, sender};
-use fleetline_iothub::bag::SystemProperty;
+use fleetline_iothub::bag::{KafkaParts, SystemProperty};
 use fleetline_iothub::time::format_time;
 use fleetline_worker::{Event, Value};
 use serde::ser::{Serialize, SerializeMap, Serializer};
@@ -99,7 +99,8 @@ struct Properties<'a>(&'a Row<'a>);
 impl Serialize for Properties<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        for (name, value) in self.0.record.view.properties() {
+        let view = &self.0.record.view;
+        for (name, value) in KafkaParts::new(view.system_slices()).whole_properties(view.properties()) {
             map.serialize_entry(&text(&name), &text(&value))?;
         }
         map.end()
@@ -229,7 +230,9 @@ pub(crate) fn events(records: &[StreamRecord], body: impl Fn(&StreamRecord) -> B
             offset: record.offset,
             enqueued_ms: record.enqueued_ms,
             system,
-            properties: record.view.properties().collect(),
+            properties: KafkaParts::new(record.view.system_slices())
+                .whole_properties(record.view.properties())
+                .collect(),
             body: body(record),
         }
     };

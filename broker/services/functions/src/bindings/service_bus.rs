@@ -6,7 +6,7 @@
 //! Called by `records`. Not here: locks and settling, which streams don't have.
 
 use bytes::Bytes;
-use fleetline_iothub::bag::SystemProperty;
+use fleetline_iothub::bag::{KafkaParts, SystemProperty};
 use fleetline_iothub::time::format_time;
 use fleetline_worker::Value;
 use serde_json::{Map, Value as Json};
@@ -26,8 +26,10 @@ fn fields(origin: &Origin, record: &StreamRecord) -> Vec<(&'static str, Json)> {
         record.view.system_slices().find(|(id, _)| *id == wanted.number()).map(|(_, value)| text(value))
     };
     let enqueued = format_time(record.enqueued_ms);
-    let mut properties: Map<String, Json> =
-        record.view.property_slices().map(|(name, value)| (text(name), Json::from(text(value)))).collect();
+    let mut properties: Map<String, Json> = KafkaParts::new(record.view.system_slices())
+        .whole_properties(record.view.properties())
+        .map(|(name, value)| (text(&name), Json::from(text(&value))))
+        .collect();
     // IoT Hub sends its own properties, such as the device ID, as application properties.
     for_each_system_property(record, &Bytes::from(enqueued.clone()), |name, value| {
         if name.starts_with("iothub-") {

@@ -10,6 +10,7 @@ use fleetline_expression::Value;
 use fleetline_expression::time::format_ms;
 use fleetline_hub::alarm_events::{AlarmChange, ID_PROPERTY, RULE_PROPERTY, SEVERITY_PROPERTY};
 use fleetline_hub::grid::{GridSource, grid_event};
+use fleetline_iothub::bag::KafkaParts;
 use fleetline_routes::{Message, Origin};
 use fleetline_runtime::page::Record;
 use fleetline_topics::matching::matches;
@@ -142,7 +143,9 @@ impl Event {
             ]);
         }
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let properties = record.property_slices().map(|(name, value)| (text(name), Value::from(text(value))));
+        let properties = KafkaParts::new(record.system_slices())
+            .whole_properties(record.properties())
+            .map(|(name, value)| (text(&name), Value::from(text(&value))));
         let system =
             self.message.system().into_iter().map(|(name, value)| (name.to_owned(), Value::from(value)));
         let body = if self.source == HubTrigger::TwinChanged {
