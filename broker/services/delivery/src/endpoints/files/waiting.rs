@@ -5,7 +5,7 @@
 
 use async_trait::async_trait;
 use fleetline_hub::grid::guid_of;
-use fleetline_routes::Output;
+use fleetline_routes::{JsonText, Output};
 
 use super::name::name_with_suffix;
 use super::storage::exists;
@@ -53,9 +53,14 @@ impl FileEndpoint {
             return Ok(());
         }
         let mut selected = Vec::new();
-        for name in batch.outputs.iter().flat_map(|output| output.declared.iter()) {
-            if !selected.contains(name) {
-                selected.push(name.clone());
+        for output in batch.outputs {
+            // A stored output lacks most of its declared names.
+            let object = output.selected.as_ref().and_then(JsonText::parse);
+            let members = object.as_ref().and_then(JsonText::members).unwrap_or_default();
+            for name in output.declared.iter().chain(members.iter().map(|(name, _)| name)) {
+                if !selected.contains(name) {
+                    selected.push(name.clone());
+                }
             }
         }
         let _permit = self.uploads.acquire().await;
