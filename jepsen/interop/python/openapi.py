@@ -18,6 +18,7 @@ from kit_openapi import Api, send
 from kit_raw import Raw, opened, raw
 from kit_workflows import chain, source, steps
 
+CONFIRMED = {"fleetline-confirm": "discard"}
 ANY_VERSION = {"If-Match": "*"}
 APP = b"""
 import logging
@@ -433,14 +434,15 @@ def routing(api: Api) -> None:
         api.call(f"POST {prefix}/routing/routes/$testnew", 200, *names, body={"route": {**route, "condition": "("}})
         api.call(f"GET {prefix}/routingEndpointsHealth", 200, *names)
     for action in ("resend", "delete"):
-        api.call(f"POST {endpoint}/dead-letters/{action}", 200, "out", body={"all": True})
+        headers = CONFIRMED if action == "delete" else {}
+        api.call(f"POST {endpoint}/dead-letters/{action}", 200, "out", body={"all": True}, headers=headers)
         api.call(f"GET /hub{endpoint}/resend", 200, "out")
     api.call(f"POST {endpoint}/skip", 200, "out")
     api.call(f"POST /hub{endpoint}/pause", 204, "out")
     api.call(f"POST {endpoint}/resume", 204, "out")
     api.call(f"POST {endpoint}/replay", 200, "out", body={"sinceMs": 0})
-    api.call(f"POST /hub{endpoint}/discard", 200, "out")
-    api.call("PUT /hub/settings/routing", 204, body={}, headers=ANY_VERSION)
+    api.call(f"POST /hub{endpoint}/discard", 200, "out", headers=CONFIRMED)
+    api.call("PUT /hub/settings/routing", 204, body={}, headers=ANY_VERSION | CONFIRMED)
 
 
 def functions(api: Api) -> None:
