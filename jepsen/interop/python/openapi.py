@@ -408,7 +408,7 @@ def events(api: Api) -> None:
     event = {"specversion": "1.0", "id": "4", "source": "/openapi", "type": "Test"}
     api.call("POST /streams/{stream}/api/events", 200, "sent", body=[event])
     api.call("POST /streams/{stream}/api/events", 404, "missing", body=[event])
-    api.call("DELETE /hub/streams/{stream}", 204, "sent")
+    api.call("DELETE /hub/streams/{stream}", 204, "sent", headers=CONFIRMED)
 
 
 def routing(api: Api) -> None:
@@ -473,8 +473,9 @@ def functions(api: Api) -> None:
     api.call(f"POST {app}/functions/{{function}}/disable", 204, "demo", "hello")
     api.call(f"POST {app}/functions/{{function}}/enable", 204, "demo", "hello")
     api.call(f"POST {app}/functions/{{function}}/disable", 204, "demo", "reader")
-    api.call("PATCH /hub/functions/{app}/{function}/checkpoints", 200, "demo", "reader", body={"to": "latest"})
-    api.call(f"DELETE {app}", 204, "demo")
+    move = "PATCH /hub/functions/{app}/{function}/checkpoints"
+    api.call(move, 200, "demo", "reader", body={"to": "latest"}, headers=CONFIRMED)
+    api.call(f"DELETE {app}", 204, "demo", headers=CONFIRMED)
     api.call(f"GET {app}", 404, "demo")
 
 
@@ -510,7 +511,8 @@ def workflows(api: Api) -> None:
     api.call(f"POST {run}/cancel", 200, *names, started)
     api.call(f"POST {trigger}/histories/{{run}}/resubmit", 202, *names, "manual", started)
     api.call(f"DELETE {app}/$connections/{{name}}", 204, "plant", "forms")
-    api.call(f"DELETE {workflow}", 204, *names)
+    api.call(f"DELETE {workflow}", 409, *names)
+    api.call(f"DELETE {workflow}", 204, *names, headers=CONFIRMED)
     api.call(f"DELETE {app}", 204, "plant")
 
 
