@@ -145,6 +145,8 @@ pub struct MemoryHub {
     pub silent: AtomicBool,
     /// How many entries the slowest follower is behind, as leaders say.
     pub replication_lag: AtomicU64,
+    /// The size that each partition reports for its log entries without records.
+    pub other_log_bytes: AtomicU64,
     /// Scripted responses to direct methods. Without one, the device's connection is called.
     pub method_answers: Mutex<std::collections::VecDeque<Result<MethodAnswer, HubError>>>,
     /// Methods that were called.
@@ -212,6 +214,7 @@ impl MemoryHub {
             reads: Faults::default(),
             silent: AtomicBool::new(false),
             replication_lag: AtomicU64::new(0),
+            other_log_bytes: AtomicU64::new(0),
             method_answers: Mutex::default(),
             method_calls: Mutex::default(),
             cluster_changes: Mutex::default(),

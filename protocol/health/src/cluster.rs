@@ -213,6 +213,7 @@ mod tests {
             high_watermark: Offset(9),
             last_enqueued: TimestampMs(0),
             bytes: 0,
+            log_bytes: 0,
             replication_lag: 0,
             apply_lag: 0,
             damaged,

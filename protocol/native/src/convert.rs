@@ -586,6 +586,7 @@ mod tests {
             high_watermark: Offset(5),
             last_enqueued: TimestampMs(6),
             bytes: 7,
+            log_bytes: 11,
             replication_lag: 8,
             apply_lag: 9,
             damaged: 10,

@@ -80,6 +80,9 @@ pub struct PartitionInfo {
     pub last_enqueued: TimestampMs,
     /// Bytes of retained batches.
     pub bytes: u64,
+    /// Bytes of the log from the first retained record on, including the entries without records. The size limit of
+    /// retention applies to them too. Nodes of 0.5.0 and earlier report 0.
+    pub log_bytes: u64,
     /// For the leader: entries that the slowest voter is behind.
     pub replication_lag: u64,
     /// Entries accepted here and not yet applied.

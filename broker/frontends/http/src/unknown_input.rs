@@ -41,16 +41,21 @@ fn check_parts(route: &Route, query: &Query, body_bytes: u64) -> Result<(), Stri
         return Err(format!("{} {} takes no body", route.method, route.documented_path()));
     }
     let parameters = operation["parameters"].as_array().into_iter().flatten();
-    let known: Vec<&str> = parameters
-        .filter(|found| found["in"] == "query")
-        .filter_map(|found| found["name"].as_str())
-        .collect();
+    let parameters: Vec<&Value> = parameters.filter(|found| found["in"] == "query").collect();
+    let known: Vec<&str> = parameters.iter().filter_map(|found| found["name"].as_str()).collect();
+    let given = query.to_pairs();
+    let single = parameters.iter().filter(|found| found["schema"]["type"] != "array");
+    for name in single.filter_map(|found| found["name"].as_str()) {
+        if given.iter().filter(|(other, _)| other.eq_ignore_ascii_case(name)).count() > 1 {
+            return Err(format!("the parameter {name:?} takes one value, but is given more than once"));
+        }
+    }
     // Azure's tools add a version and options such as `$expand`, and a query string can have empty parts.
     let is_known = |name: &str| {
         has_comment_prefix(name)
             || known.iter().chain(&["api-version", ""]).any(|known| known.eq_ignore_ascii_case(name))
     };
-    match query.to_pairs().into_iter().find(|(name, _)| !is_known(name)) {
+    match given.into_iter().find(|(name, _)| !is_known(name)) {
         Some((name, _)) => Err(format!(
             "the parameter {:?} is unknown: {}",
             shortened(&name),
@@ -82,6 +87,9 @@ mod tests {
             ("POST /hub/routing/endpoints/{name}/discard", "", 2, ""),
             ("POST /routing/test", "", 20, ""),
             ("GET /workflows/{app}/{workflow}/runs/{run}", "$expand=properties/actions", 0, ""),
+            ("GET /hub/alarms", "deviceId=a&DeviceId=b", 0, "is given more than once"),
+            ("GET /hub/mqtt/history", "field=a&field=b", 0, ""),
+            ("GET /devices", "top=1&top=2", 0, ""),
             ("GET /devices", "colour=1", 20, ""),
             ("POST /routing/routes/$testall", "colour=1", 20, ""),
         ] {

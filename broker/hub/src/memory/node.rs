@@ -123,6 +123,7 @@ impl MemoryNode {
             high_watermark: head.next,
             last_enqueued: head.last_enqueued,
             bytes: head.bytes,
+            log_bytes: head.bytes + self.hub.other_log_bytes.load(Ordering::SeqCst),
             replication_lag: self.hub.replication_lag.load(Ordering::SeqCst),
             apply_lag: 0,
             damaged: 0,

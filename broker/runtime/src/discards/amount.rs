@@ -30,6 +30,8 @@ pub struct Amount {
     pub bytes: u64,
     /// Workflow runs that would be cancelled.
     pub live_runs: u64,
+    /// Instances of Durable Functions that would be terminated.
+    pub live_instances: u64,
     /// Why a part of the amount isn't known.
     pub unknown: Option<String>,
 }
@@ -43,6 +45,7 @@ impl AddAssign for Amount {
         self.records_max += other.records_max;
         self.bytes += other.bytes;
         self.live_runs += other.live_runs;
+        self.live_instances += other.live_instances;
         self.unknown = self.unknown.take().or(other.unknown);
     }
 }
@@ -59,6 +62,7 @@ impl Amount {
             ("up to ", self.waiting, "waiting message"),
             (if self.has_more_letters { "at least " } else { "" }, self.dead_letters, "dead letter"),
             ("", self.live_runs, "live run"),
+            ("", self.live_instances, "unfinished Durable instance"),
             ("", self.records, "record"),
             ("up to ", self.records_max, "record"),
         ];

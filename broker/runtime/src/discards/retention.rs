@@ -103,7 +103,9 @@ async fn beyond(
     }
     // `None` is less than any size.
     if after.bytes < before.bytes {
-        let stored = hub.partition_info(partition).await?.bytes;
+        // A log is freed only from its start, so the entries without records push records out too.
+        let info = hub.partition_info(partition).await?;
+        let stored = info.bytes.max(info.log_bytes);
         match after.bytes {
             Some(limit) => amount.bytes = stored.saturating_sub(limit),
             None if stored > RETENTION_BYTES_MIN => {

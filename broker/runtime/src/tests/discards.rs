@@ -63,6 +63,17 @@ async fn a_partition_that_does_not_answer_needs_a_confirmation() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn log_entries_without_records_count_towards_a_size_limit() {
+    let hub = hub();
+    *hub.reported_retention.lock() = Some((DAY_MS, GIB));
+    append(&hub, "d", &["1"]);
+    let (node, wanted) = (hub.node(2), HubRetention { retention_ms: DAY_MS, retention_bytes: GIB / 4 });
+    assert_eq!(of_hub_retention(&*node, &wanted).await, Discards::default());
+    hub.other_log_bytes.store(GIB / 2, std::sync::atomic::Ordering::SeqCst);
+    assert!(of_hub_retention(&*node, &wanted).await.refuse().is_err());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_retention_discards_the_records_between_the_old_and_the_new_limit() {
     let hub = hub();
     *hub.reported_retention.lock() = Some((DAY_MS, GIB));

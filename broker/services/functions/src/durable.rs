@@ -55,6 +55,12 @@ pub trait DurableApi: Send + Sync {
     /// Answers a request.
     async fn answer(&self, request: DurableRequest) -> Response<Bytes>;
 
+    /// The number of an app's instances that haven't ended.
+    ///
+    /// # Errors
+    /// When a partition doesn't answer.
+    async fn count_live(&self, app: &str) -> Result<u64, HubError>;
+
     /// Terminates and purges the instances of an app that was deleted. Spares those of a new app with its name.
     async fn forget_app(&self, app: &str);
 

@@ -363,6 +363,18 @@ impl Functions {
         self.calls.has_function(app, function)
     }
 
+    /// Like [`Functions::has_http_function`], but also true for a disabled function, and while this node is still loading
+    /// the app's active version.
+    pub fn may_have_http_function(&self, app: &str, function: &str) -> bool {
+        let hosted = self.apps.get(app);
+        let spec = hosted.as_ref().and_then(|hosted| hosted.function(function));
+        if spec.is_some_and(|spec| matches!(spec.trigger, Ok(crate::config::spec::Trigger::Http(_)))) {
+            return true;
+        }
+        let manifest = self.store.manifest(app);
+        manifest.is_ok_and(|manifest| hosted.is_none_or(|hosted| hosted.version != manifest.active))
+    }
+
     /// The apps that have an enabled function of this name with an HTTP trigger.
     pub fn apps_with_http_function(&self, function: &str) -> Vec<String> {
         self.calls.apps_with_function(function)

@@ -7,7 +7,6 @@
 //! Not here: runs. A run keeps its own plan, and needs its app only for connections, secrets and keys.
 
 mod access_control;
-mod alarms;
 mod blocking;
 mod deployed;
 mod description;
@@ -20,6 +19,7 @@ mod samples;
 mod shown_responses;
 mod signed_urls;
 mod sources;
+mod targets;
 #[cfg(test)]
 pub(crate) mod tests;
 mod trigger_changes;

@@ -39,7 +39,7 @@ use fleetline_runs::RunHead;
 use self::calls::NodeCalls;
 use self::execution::Orchestration;
 use self::instances::Instances;
-pub(crate) use self::instances::purge_deleted_app;
+pub(crate) use self::instances::{count_live_instances, purge_deleted_app};
 pub(crate) use self::status::history;
 use crate::engine::{Decider, Execution, Handle};
 

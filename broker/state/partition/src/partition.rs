@@ -212,6 +212,11 @@ impl Partition {
         };
         let is_installing = self.parts.group.snapshots().is_installing();
         let voters = status.replicas.iter().filter(|lag| status.voters.contains(&lag.node));
+        let log_bytes = if head.log_start() < head.next {
+            self.parts.log.bytes_in(group, head.first_entry..fleetline_types::LogIndex(u64::MAX))
+        } else {
+            0
+        };
         PartitionInfo {
             partition: self.parts.partition,
             leader: status.leader,
@@ -220,6 +225,7 @@ impl Partition {
             high_watermark: head.next,
             last_enqueued: head.last_enqueued,
             bytes: head.stored_bytes(),
+            log_bytes,
             replication_lag: voters.map(|lag| behind(lag.matched)).max().unwrap_or(0),
             apply_lag: behind(status.applied),
             damaged: if is_installing { 0 } else { self.parts.log.damaged(group, 10_000).len() as u64 },

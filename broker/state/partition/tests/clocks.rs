@@ -351,5 +351,7 @@ async fn only_the_size_limit_deletes_a_held_record() {
     assert!(world.partition().is_older_than(Offset(2), DAY));
     let exceeds = |bytes| world.partition().exceeds_from(Offset(2), bytes).unwrap();
     assert!(exceeds(200_000) && !exceeds(1_000_000));
+    let info = world.partition().info();
+    assert!(info.bytes < 100_000 && (200_000..1_000_000).contains(&info.log_bytes), "{info:?}");
     assert_eq!([trim(1_000_000, 3).await, trim(100_000, 3).await], [3, 5]);
 }

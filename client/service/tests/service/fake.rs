@@ -622,6 +622,7 @@ impl FakeNode {
             high_watermark: Offset(found.end),
             last_enqueued: found.last_enqueued,
             bytes: 0,
+            log_bytes: 0,
             replication_lag: 0,
             apply_lag: 0,
             damaged: 0,

@@ -122,15 +122,19 @@ impl Finder<'_> {
             Some(Target::Function { app: Some(app), function })
                 if subject.bindings.has_function.is_some_and(|exists| !exists(&app, &function)) =>
             {
-                self.notes.warning(place, format!("function {app}/{function} is not deployed"));
+                self.notes
+                    .ignore(place, format!("function {app}/{function} is not deployed; deploy it first"));
             }
             Some(Target::Workflow(name)) => {
                 let names = subject.project.workflows.iter().map(|workflow| workflow.name.as_str());
                 if !names.clone().any(|known| known.eq_ignore_ascii_case(&name)) {
-                    self.notes.warning(
-                        place,
-                        format!("the app has no workflow {name}{}", suggestion(&name, names)),
-                    );
+                    let message = format!("the app has no workflow {name}{}", suggestion(&name, names));
+                    // A trial may have only a part of the app.
+                    if subject.bindings.allow_unbound {
+                        self.notes.warning(place, message);
+                    } else {
+                        self.notes.ignore(place, message);
+                    }
                 }
             }
             _ => {}

@@ -137,11 +137,6 @@ fn likely_mistakes_give_warnings() {
             "reads Other, which may not have ended",
         ),
         (request(), foreach("@range(0, 2)", json!({ "Set": change("Set", "x") })), "parallel iterations"),
-        (
-            request(),
-            action("Function", json!({ "function": { "id": "app/f" } })),
-            "function app/f is not deployed",
-        ),
         (hub("telemetry", json!({})), managed("'mail'", "post", "/v2/Mail"), "every telemetry message"),
         (
             hub("twinChanged", json!({})),
@@ -152,6 +147,18 @@ fn likely_mistakes_give_warnings() {
         let checked = deploy(trigger, action);
         assert_eq!(checked.problems, []);
         assert_only(&checked.warnings, expected);
+    }
+}
+
+#[test]
+fn a_missing_function_or_workflow_stops_only_a_new_deployment() {
+    for (action, expected) in [
+        (action("Function", json!({ "function": { "id": "app/f" } })), "function app/f is not deployed"),
+        (action("Workflow", json!({ "host": { "workflow": { "id": "absent" } } })), "has no workflow absent"),
+    ] {
+        let checked = deploy(request(), action);
+        assert_eq!(checked.problems, []);
+        assert_only(&checked.ignored, expected);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Measures the backlogs and dead letters that a change of an app abandons (`fleetline_runtime::discards`).
+//! Measures the backlogs, dead letters and Durable instances that a change of an app abandons (`fleetline_runtime::discards`).
 //!
 //! A function abandons its backlog when it leaves its event hub or its consumer group, because retention then stops waiting
 //! for it. Its checkpoints stay, so a rollback continues with the records that remain.
@@ -99,8 +99,15 @@ impl Deployer {
         // The deletion itself reports an app that doesn't exist.
         let Ok(manifest) = self.store.manifest(app) else { return Discards::default() };
         let backlogs = self.abandoned(app, &manifest, &[], false).await;
-        let letters = self.core.dead_letters.parked_with_prefix(&dead_letter_owner(app, "")).await;
-        [backlogs, Discards::of(format_args!("the function app {app}"), &letters)].into_iter().collect()
+        let mut amount = self.core.dead_letters.parked_with_prefix(&dead_letter_owner(app, "")).await;
+        // An app gets this key with its first Durable function, and keeps it.
+        if let Some(api) = self.core.durable.api().filter(|_| !manifest.keys.durable.is_empty()) {
+            amount += match api.count_live(app).await {
+                Ok(live_instances) => Amount { live_instances, ..Amount::default() },
+                Err(error) => Amount::unknown(error),
+            };
+        }
+        [backlogs, Discards::of(format_args!("the function app {app}"), &amount)].into_iter().collect()
     }
 
     async fn abandoned(

@@ -24,6 +24,10 @@ impl DurableApi for Purges {
         http::Response::default()
     }
 
+    async fn count_live(&self, _app: &str) -> Result<u64, HubError> {
+        Ok(0)
+    }
+
     async fn forget_app(&self, _app: &str) {}
 
     async fn try_forget_app(&self, _app: &str) -> Result<(), HubError> {

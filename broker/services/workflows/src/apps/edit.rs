@@ -11,6 +11,7 @@ use fleetline_expression::{Object, Value};
 use fleetline_functions::Functions;
 use fleetline_hub::cluster::RawSetting;
 use fleetline_hub::http::rest::RestError;
+use fleetline_runtime::resources::Plan;
 use fleetline_types::Feature;
 use fleetline_workflow::connectors::Connection;
 use fleetline_workflow::project::{self, ACCESS_CONTROL, File, Inputs, Problem, Project};
@@ -25,8 +26,9 @@ use super::loader::Apps;
 use super::manifest::{Manifest, Version, WorkflowState, find, internal, not_found, setting_name};
 use super::package::{BLOBS, Package, add_stored_secrets, is_listed, mark_secure};
 use super::sources::{SourceStart, kind_of_records};
+use super::targets::Targets;
 use super::trigger_changes::{hash_of_triggers, schedules_of};
-use super::{access_control, alarms, shown_responses, unenforced};
+use super::{access_control, shown_responses, unenforced};
 use crate::connections;
 
 const APPS_MAX: usize = 32;
@@ -247,16 +249,19 @@ impl<'a> Edit<'a> {
         is_trial: bool,
     ) -> Result<Checked, RestError> {
         self.check_with(
-            move |app, name| functions.as_ref().is_none_or(|all| all.has_http_function(app, name)),
+            move |app, name| functions.as_ref().is_none_or(|all| all.may_have_http_function(app, name)),
+            None,
             is_trial,
         )
         .await
     }
 
-    /// Like [`Edit::check`], where `has_function` says whether an app has an HTTP function.
+    /// Like [`Edit::check`], where `has_function` says whether an app has an HTTP function. The rules and streams of
+    /// a hub file's `plan` count as existing.
     pub(crate) async fn check_with(
         &self,
         has_function: impl Fn(&str, &str) -> bool + Send + 'static,
+        plan: Option<&Plan>,
         is_trial: bool,
     ) -> Result<Checked, RestError> {
         let project = match &self.draft {
@@ -266,9 +271,13 @@ impl<'a> Edit<'a> {
         let (app, connections) = (self.name.clone(), self.manifest.connection_kinds());
         let (rule, catalog) = (self.apps.cluster.address_rule(), self.apps.catalog());
         let shows_responses = self.shows_responses();
-        let is_deployment = self.draft.is_some() && !is_trial;
-        let stored = if is_deployment { self.stored_project().await } else { None };
-        let devices = self.apps.cluster.devices();
+        // A rollback is compared with the version that it restores.
+        let stored = match &self.draft {
+            Some(_) if !is_trial => Arc::new(self.stored_project().await.unwrap_or_default()),
+            _ => project.clone(),
+        };
+        let (manifest, stored_manifest) = (self.manifest.clone(), Manifest::read(&self.stored)?);
+        let targets = Targets::new(&*self.apps.cluster.devices(), plan);
         let work = move || {
             let check_url = |url: &str| if is_trial { Ok(()) } else { connections::check_url(url, &rule) };
             let bindings = Bindings {
@@ -280,19 +289,20 @@ impl<'a> Edit<'a> {
                 shows_responses,
             };
             let mut checked = check(&project, &bindings);
-            alarms::check(&project, &*devices, &mut checked);
+            targets.check(&app, &project, &manifest, &mut checked);
             access_control::check(&project, &mut checked);
             let mut known = Checked::default();
-            if let Some(stored) = stored.filter(|_| !checked.ignored.is_empty()) {
-                known = check(&stored, &bindings);
+            if !checked.ignored.is_empty() {
+                known =
+                    check(&stored, &Bindings { connections: stored_manifest.connection_kinds(), ..bindings });
+                targets.check(&app, &stored, &stored_manifest, &mut known);
                 access_control::check(&stored, &mut known);
             }
-            // An app that already has a part without effect can still be changed.
+            // An app that already has a part without effect, or a name without a target, can still be changed.
             for part in std::mem::take(&mut checked.ignored) {
                 let is_known =
                     known.ignored.iter().any(|old| old.step == part.step && old.message == part.message);
-                let list =
-                    if is_deployment && !is_known { &mut checked.problems } else { &mut checked.warnings };
+                let list = if !is_trial && !is_known { &mut checked.problems } else { &mut checked.warnings };
                 list.push(part);
             }
             if let Err(message) = shown_responses::choice(&project.settings) {

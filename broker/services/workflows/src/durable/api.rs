@@ -21,7 +21,7 @@ use super::instances::{RUNS_AT_ONCE, Selection};
 use super::journal::{End, ExternalEvent, Raw, Signal, Start, to_json};
 use super::replay::read_time;
 use super::status::{RUNTIME_STATUSES, Show, runtime_status, status};
-use super::{Durable, purge_deleted_app};
+use super::{Durable, count_live_instances, purge_deleted_app};
 use crate::engine::{EngineError, Response as RunResponse};
 
 const CONTINUATION_HEADER: &str = "x-ms-continuation-token";
@@ -55,6 +55,11 @@ impl DurableApi for Durable {
             };
             refusal(status, &error.to_string())
         })
+    }
+
+    async fn count_live(&self, app: &str) -> Result<u64, HubError> {
+        let counted = count_live_instances(self.cluster.clone(), app).await;
+        counted.map_err(|error| HubError::Unavailable(format!("the list of instances ({error})")))
     }
 
     async fn forget_app(&self, app: &str) {

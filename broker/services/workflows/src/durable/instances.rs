@@ -46,6 +46,19 @@ pub(crate) async fn purge_deleted_app(cluster: Arc<dyn Cluster>, app: &str) -> R
     }
 }
 
+/// The number of an app's instances that haven't ended.
+pub(crate) async fn count_live_instances(cluster: Arc<dyn Cluster>, app: &str) -> Result<u64, EngineError> {
+    let instances = Instances { engine: Handle::new(cluster) };
+    let mut selection = Selection { statuses: RunStatus::LIVE.to_vec(), ..Selection::default() };
+    let mut count = 0;
+    loop {
+        count += instances.next_page(app, &mut selection).await?.len() as u64;
+        if selection.before.is_none() {
+            return Ok(count);
+        }
+    }
+}
+
 /// An instance as it is stored.
 pub(super) struct Stored {
     pub(super) head: RunHead,

@@ -110,7 +110,7 @@ fn planned_functions(api: &Api, plan: &Plan) -> impl Fn(&str, &str) -> bool + Se
         Some(names) => {
             names.as_ref().is_none_or(|names| names.iter().any(|name| name.eq_ignore_ascii_case(function)))
         }
-        None => functions.has_http_function(app, function),
+        None => functions.may_have_http_function(app, function),
     }
 }
 
@@ -156,7 +156,9 @@ impl Resources for Api {
         // A node that is starting hasn't loaded its function apps yet.
         let is_settled = is_unchanged && !plan.pruned.contains_key(FUNCTION_APPS.name);
         let has_function = planned_functions(self, plan);
-        let checked = edit.check_with(move |app, name| is_settled || has_function(app, name), false).await?;
+        let checked = edit
+            .check_with(move |app, name| is_settled || has_function(app, name), Some(plan), false)
+            .await?;
         problems.extend(checked.problems.iter().map(|problem| Problem::new("source", problem.to_string())));
         if problems.is_empty() && !is_unchanged && plan.consent == Consent::Missing {
             plan.note_discards(&WORKFLOW_APPS, entry.name, discards::of_change(self, &mut edit).await);

@@ -7,6 +7,7 @@ use fleetline_expression::{Object, Value};
 use fleetline_hub::http::reply::empty;
 use fleetline_hub::http::rest::{RestError, RestRequest, RestResult};
 use fleetline_runtime::discards::Consent;
+use fleetline_settings::unknown_fields;
 use fleetline_workflow::mock::{self, Mocks};
 use fleetline_workflow::project::{File, Problem};
 use http::StatusCode;
@@ -143,6 +144,7 @@ pub(super) async fn validate(api: Arc<Api>, mut request: RestRequest) -> RestRes
 
 pub(super) async fn try_draft(api: Arc<Api>, mut request: RestRequest) -> RestResult {
     let body: Value = read_json(&mut request, DRAFT_BYTES_MAX).await?;
+    check_trial_fields(&body).map_err(RestError::invalid)?;
     let mocks = if body["mocks"].is_null() {
         Mocks::default()
     } else {
@@ -198,6 +200,19 @@ pub(super) async fn try_draft(api: Arc<Api>, mut request: RestRequest) -> RestRe
         ok(&RunView::of_trial(id, &workflow.plan, run.history)?.details())
     };
     spawn_blocking(show).await.map_err(internal)?
+}
+
+/// `properties` is Azure's workflow resource, which may have the other fields of such a resource inside and beside it.
+pub(super) fn check_trial_fields(body: &Value) -> Result<(), String> {
+    const FIELDS: [&str; 4] = ["properties", "input", "run", "mocks"];
+    const OF_RESOURCE: [&str; 6] = ["id", "name", "type", "location", "tags", "identity"];
+    let is_known = |name: &str| {
+        FIELDS.contains(&name) || OF_RESOURCE.contains(&name) || unknown_fields::is_comment(name, &FIELDS)
+    };
+    match body.entries().find(|(name, _)| !is_known(name.as_str())) {
+        Some((name, _)) => Err(format!("the body is invalid: {}", unknown_fields::describe(name, &FIELDS))),
+        None => Ok(()),
+    }
 }
 
 /// Checks a change, and saves it if it has no problem. `describe` gets the new app and the warnings.

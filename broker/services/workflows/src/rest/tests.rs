@@ -325,3 +325,10 @@ async fn a_change_names_the_waiting_records_that_it_skips() {
     let edit = Edit::existing(&api.apps, "plant").await.unwrap();
     assert_eq!(super::discards::of_deletion(&api, &edit).await.0[0], all[0]);
 }
+
+#[test]
+fn a_trial_refuses_unknown_fields() {
+    let check = |body: Json| super::deployment::check_trial_fields(&body.into());
+    assert_eq!(check(json!({ "properties": {}, "name": "w", "input": { "any": 1 }, "mocks": {} })), Ok(()));
+    assert!(check(json!({ "properties": {}, "mock": {} })).unwrap_err().contains("do you mean mocks?"));
+}

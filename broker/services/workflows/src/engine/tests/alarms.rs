@@ -20,6 +20,7 @@ fn event(change: AlarmChange, device: &str) -> EventRow {
 #[tokio::test(start_paused = true)]
 async fn only_alarm_triggers_get_alarm_events_and_a_device_forges_none() {
     let world = World::with(&[]).await;
+    world.hub.put("alarm-rules", r#"{"hot":{"silentFor":600}}"#);
     let told = "@{triggerBody().type} @{triggerBody().deviceId} @{triggerBody().alarmId} @{triggerBody().alarm.rule}";
     let on = |operation: &str, parameters| chain(hub(operation, parameters), []);
     world
@@ -136,12 +137,15 @@ async fn checked(world: &World, definition: Json) -> Checked {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_trigger_whose_rule_does_not_exist_gets_a_warning() {
+async fn only_a_new_trigger_whose_rule_does_not_exist_is_refused() {
     let world = World::with(&[]).await;
+    let on = |rule: &str| chain(hub("alarm", json!({ "rule": rule })), []);
     world.hub.put("alarm-rules", r#"{"silent":{"silentFor":600}}"#);
-    for (rule, warnings) in [("silent", 0), ("silnet", 1)] {
-        let found = checked(&world, chain(hub("alarm", json!({ "rule": rule })), [])).await;
-        let of_rule = found.warnings.iter().filter(|warning| warning.message.contains("alarm-rules"));
-        assert_eq!((found.problems.len(), of_rule.count()), (0, warnings), "{rule}");
-    }
+    let problems = checked(&world, on("silnet")).await.problems;
+    assert!(matches!(&problems[..], [only] if only.message.contains("alarm-rules")), "{problems:?}");
+    world.deploy(&[("w", on("silent"))]).await;
+    world.hub.put("alarm-rules", "{}");
+    let found = checked(&world, on("silent")).await;
+    assert_eq!(found.problems, []);
+    assert!(found.warnings.iter().any(|warning| warning.message.contains("alarm-rules")));
 }

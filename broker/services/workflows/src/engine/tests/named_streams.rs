@@ -46,9 +46,10 @@ async fn groups(world: &World, partition: PartitionId) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn each_record_of_the_queues_stream_starts_one_run_in_order() {
     let world = World::with(&[]).await;
-    connect(&world, "*").await;
+    connect(&world, "").await;
     world.deploy(&[("w", receiver(|trigger| limited(trigger, 1, 1)))]).await;
-    pass(1).await;
+    // This change isn't checked, so the stored app names a missing stream.
+    connect(&world, "*").await;
     let issues = world.first_engine().health_issues();
     assert!(matches!(&issues[..], [issue] if issue.id == "workflow-stalled"));
 
@@ -154,6 +155,7 @@ async fn a_trigger_that_gets_another_queue_reads_none_of_its_earlier_records() {
     let world = World::with(&[]).await;
     let partition = create_orders(&world).await;
     connect(&world, "*").await;
+    named_streams::create(world.hub.node(1).as_ref(), "other", 1, StreamRetention::default()).await.unwrap();
     for (queue, body) in [("other", "1"), ("orders", "2")] {
         let mut definition = receiver(|trigger| trigger);
         definition["triggers"]["t"]["inputs"]["parameters"]["queueName"] = json!(queue);
@@ -201,4 +203,19 @@ async fn a_disabled_workflow_holds_its_records_and_reports_those_that_are_delete
     world.enable("w", true, None).await;
     pass(5).await;
     assert_eq!((world.emitted(), world.status("w").await.missed), (vec!["2".to_owned(), "3".to_owned()], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_to_a_missing_stream_is_refused() {
+    let world = World::with(&[]).await;
+    create_orders(&world).await;
+    connect(&world, "").await;
+    world.deploy(&[("w", receiver(|trigger| trigger))]).await;
+    for field in ["receiveFrom", "stream"] {
+        for (name, problems) in [("Orders", 0), ("events", 0), ("ordres", 1)] {
+            let mut edit = Edit::begin(&world.apps, APP).await.unwrap();
+            edit.connect("bus", &json!({ "kind": "stream", field: name })).unwrap();
+            assert_eq!(edit.check(None, false).await.unwrap().problems.len(), problems, "{field}: {name}");
+        }
+    }
 }

@@ -221,6 +221,10 @@ async fn a_frozen_deletion_spares_the_instances_of_a_new_function_app() {
         purging.await.unwrap().unwrap();
         let found = world.handle.find_instance("$durable/app", "order").await.unwrap();
         assert_eq!(found.is_some(), is_deployed_again);
+        let is_live = found.is_some_and(|head| !head.status().has_ended());
+        for (app, expected) in [("app", u64::from(is_live)), ("other", 0)] {
+            assert_eq!(crate::durable::count_live_instances(world.hub.node(1), app).await.unwrap(), expected);
+        }
     }
 }
 
