@@ -8,7 +8,7 @@ from typing import Any
 
 from kit import case, equal, expect, main, runner, until
 from kit_connectors import MAIL_PASSWORD, MailServer, Reply, built_in, managed, parallel, server_certificate, web_server
-from kit_workflows import Json, call, chain, deployed, ended, show, start, trigger_url
+from kit_workflows import Json, call, chain, deployed, ended, show, source, start, trigger_url
 
 NO_RETRY = {"type": "none"}
 ONE_RETRY = {"type": "fixed", "count": 1, "interval": "PT5S"}
@@ -233,15 +233,18 @@ def functions() -> None:
         ById=function({"id": f"{site}/functions/describe"}, method="PUT", queries={"a": "b c"}, body=[1]),
         ByConnection=function({"connectionName": "describe"}, body=[2]),
         Sql=managed("sql", "/v2/datasets/a,b/query/sql", body={"query": "SELECT 6 * 7 AS answer"}),
-        Missing=function({"id": f"{site}/functions/missing"}),
     )
+    missing = source({"w": chain(Missing=function({"id": f"{site}/functions/missing"}))})
     connections = {name: {"kind": "function", "app": "connector", "function": name} for name in ("describe", "sql")}
-    try:
-        with deployed({"w": definition}, connections=connections) as app:
-            steps = ended(start(f"{app}/w"), "Failed")
-    finally:
-        runner.functions(arguments=["delete", "connector", "--yes"])
-    equal(failures(steps), {"Missing": "NotFound"}, "failed steps")
+    with deployed({"w": definition}, connections=connections) as app:
+        try:
+            refusal = runner.rest(method="PUT", path="/workflows/missing", body=missing)
+            steps = ended(start(f"{app}/w"), "Succeeded")
+        finally:
+            runner.functions(arguments=["delete", "connector", "--yes"])
+        until("the function is gone", lambda: call("/apps/connector/api/describe", method="GET")["status"] == 404)
+        equal(failures(ended(start(f"{app}/w"), "Failed"))["ById"], "NotFound", "the call of a deleted function")
+    assert refusal["status"] == 400 and "connector/missing is not deployed" in refusal["body"], refusal
     equal(steps["ById"]["outputs"]["body"], ["PUT", {"a": "b c"}, [1]], "by ID")
     equal(steps["ByConnection"]["outputs"]["body"], ["POST", {}, [2]], "by connection")
     equal(steps["Sql"]["outputs"]["body"], {"ResultSets": {"Table1": [{"answer": 42}]}}, "forwarded")
