@@ -33,7 +33,8 @@ def configuration(port: int, has_retries: bool) -> str:
     """The manual's configuration with the addresses of this hub. `port` replaces 443."""
     found = re.search(r"```haproxy\n(.*?)```", MANUAL.read_text(encoding="utf-8"), re.DOTALL)
     assert found, "the manual has no configuration for HAProxy"
-    text = found[1].replace("bind :443", f"bind 127.0.0.1:{port}").replace("bind :8883", f"bind 127.0.0.1:{free_port()}")
+    text = found[1].replace("bind :443", f"bind 127.0.0.1:{port}")
+    text = text.replace("bind :8883", f"bind 127.0.0.1:{free_port()}")
     for number, ports in enumerate(runner.info()["ports"], 1):
         for name, usual in (("https", 443), ("mqtt", 8883)):
             server = f"10.2.0.1{number}:{usual} check port 4480"

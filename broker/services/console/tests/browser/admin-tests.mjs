@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { READER } from "./admin-api.mjs";
 import { CONNECTION_STRING } from "./server.mjs";
 
-/** @type {[string, string, (page: any, server: any) => Promise<void>][]} The name, the page to open, and the steps of each test. */
+/** @type {[string, string, (page: any, server: any) => Promise<void>, string[]?][]} The name, the page to open, the steps, and the expected error statuses of each test. */
 export const ADMIN_TESTS = [];
 
 /**

@@ -247,7 +247,8 @@ async fn at_a_full_budget_only_the_failing_sender_waits() {
 async fn a_dead_letter_is_resent_with_the_current_column_types_also_after_retention() {
     let lake = Lake::new();
     let mut setting = routing();
-    setting["routes"][0] = json!({"name": "r", "select": "$body.v AS v, $body.v AS w", "endpointNames": ["lake"]});
+    setting["routes"][0] =
+        json!({"name": "r", "select": "$body.v AS v, $body.v AS w", "endpointNames": ["lake"]});
     setting["endpoints"]["lake"]["encoding"] = json!("parquet");
     setting["endpoints"]["lake"]["columnTypes"] = json!({"v": "double"});
     lake.world.configure(setting.clone());
