@@ -18,7 +18,7 @@ from kit import WAIT_S, authority, case, equal, main, runner, skip, until
 sys.path.append(str(Path(__file__).parents[1]))
 from harness.balancer import PROGRAM, Balancer  # noqa: E402
 
-MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "deployment.md"
+MANUAL = Path(__file__).parents[3] / "docs/reference/deployment.md"
 PAGE = "/console/"
 # HAProxy trusts a node after two checks, two seconds apart.
 CHECKS_S = 4

@@ -1,16 +1,19 @@
 //! Evaluates expressions and conditions for a row. The parser's limit on nesting bounds the recursion.
 
+mod failure;
+
 use std::borrow::Cow;
 use std::cell::Cell;
 
 use serde_json::Value;
 
+use self::failure::Failure;
 use crate::compare::{compare_in_message, compares, is_among, is_in};
 use crate::conversions::Conversion;
 use crate::expr::{Case, Expr, Step};
 use crate::functions::{Function, text_bytes};
 use crate::number::{Operator, calculate, from_text};
-use crate::unconverted::{Failure, NO_NUMBER, NO_RESULT, Unconverted};
+use crate::unconverted::{NO_NUMBER, NO_RESULT, Unconverted};
 use crate::{Comparison, Condition, JsonText, Operand, Path};
 
 /// A document that a query reads. An implementation needs to decode only the parts that are asked for.

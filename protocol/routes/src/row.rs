@@ -11,10 +11,27 @@ use crate::body::{BodyError, Decoded};
 use crate::budget::Budget;
 use crate::message::SystemField;
 use crate::setting::Decode;
-use crate::{Birth, Inputs, Message, Output, body};
+use crate::{Birth, Message, Output, body};
 
 /// The results of the decoders, in the order of the variants of [`Decode`].
 type DecodedBodies = [OnceCell<Result<Decoded, BodyError>>; 3];
+
+/// What the evaluation of a message needs besides the rules and the message.
+#[derive(Clone, Copy, Debug)]
+pub struct Inputs<'a> {
+    /// The sender's `tags` and `properties`, if the message [needs them](crate::Rules::needs_twin).
+    pub twin: Option<&'a Value>,
+    /// The birth message, if the message [needs it](crate::Rules::needs_birth) and it is known.
+    pub birth: Option<&'a Birth>,
+    /// The memory for a parsed JSON body. If a route reads a body that needs more, the message's only output has a defect.
+    pub parse_bytes_max: usize,
+}
+
+impl Default for Inputs<'_> {
+    fn default() -> Self {
+        Inputs { twin: None, birth: None, parse_bytes_max: usize::MAX }
+    }
+}
 
 /// A message and its sender's twin.
 pub(crate) struct MessageRow<'a> {

@@ -6,19 +6,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fleetline_query::Paths;
-use serde_json::Value;
 
 use crate::budget::within;
 use crate::message::into_text;
 use crate::output::PAYLOAD;
-use crate::row::MessageRow;
+use crate::row::{Inputs, MessageRow};
 use crate::rule::{Outcome, Rule, stable_hash, twin_paths_of};
 use crate::series::Series;
 use crate::setting::{
     BUILT_IN, BuiltIn, Decode, EndpointKind, Enrichment, EnrichmentValue, ParsedRoute, Piece, Route, Routing,
     Source, parse_template,
 };
-use crate::{Birth, Message, Origin, Output, Scope};
+use crate::{Message, Origin, Output, Scope};
 
 /// The name under which the fallback route is counted.
 pub const FALLBACK_ROUTE: &str = "$fallback";
@@ -35,23 +34,6 @@ const FREE_READS: usize = 1000;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidRule(pub(crate) String);
-
-/// What the evaluation of a message needs besides the rules and the message.
-#[derive(Clone, Copy, Debug)]
-pub struct Inputs<'a> {
-    /// The sender's `tags` and `properties`, if the message [needs them](Rules::needs_twin).
-    pub twin: Option<&'a Value>,
-    /// The birth message, if the message [needs it](Rules::needs_birth) and it is known.
-    pub birth: Option<&'a Birth>,
-    /// The memory for a parsed JSON body. If a route reads a body that needs more, the message's only output has a defect.
-    pub parse_bytes_max: usize,
-}
-
-impl Default for Inputs<'_> {
-    fn default() -> Self {
-        Inputs { twin: None, birth: None, parse_bytes_max: usize::MAX }
-    }
-}
 
 /// The counters of a route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -246,7 +228,7 @@ impl Rules {
         self.routes.iter().chain(others).any(|rule| rule.decode.is_some())
     }
 
-    /// Whether a route reads the message as a Sparkplug payload, and may therefore need the [`Birth`] of its sender.
+    /// Whether a route reads the message as a Sparkplug payload, and may therefore need the [`Birth`](crate::Birth) of its sender.
     pub fn needs_birth(&self, message: &Message) -> bool {
         let reads =
             |rule: &Rule| rule.decode == Some(Decode::Sparkplug) && rule.reads(Source::Topics, message);

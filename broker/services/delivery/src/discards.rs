@@ -3,56 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fleetline_hub::cluster::Cluster;
-use fleetline_hub::devices::hub::DeviceHub;
-use fleetline_hub::stream::{HubError, ReadFrom};
-use fleetline_runtime::discards::{Amount, Discards, all_partitions, backlog, measure};
-use fleetline_runtime::documents::hub_error;
+use fleetline_hub::stream::ReadFrom;
+use fleetline_runtime::discards::{Amount, Discards, all_partitions, backlog};
 use fleetline_runtime::readers::Readers;
 use fleetline_types::{Offset, PartitionId};
-use serde::de::IgnoredAny;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::parked::backlog::waiting_messages;
-use crate::parked::{self, PARKED, key_prefix};
+use crate::parked::amount::parked_anywhere;
+use crate::parked::key_prefix;
 use crate::service::{Delivery, REPORTS};
 
-/// The most pages of parked messages that are counted in a partition.
-const PAGES_MAX: usize = 8;
 /// How long the nodes may take to report their positions, and how long those positions are used.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const REPORT_LIFETIME: Duration = Duration::from_millis(500);
-
-/// The dead letters and the messages of waiting senders in a partition, of all owners whose keys start with `prefix`.
-pub(crate) async fn parked_in(
-    devices: &dyn DeviceHub,
-    prefix: &str,
-    partition: PartitionId,
-) -> Result<Amount, HubError> {
-    let mut amount =
-        Amount { waiting: waiting_messages(devices, prefix, partition).await?, ..Amount::default() };
-    let mut scan = PARKED.raw().scan(devices, partition, prefix);
-    for _ in 0..PAGES_MAX {
-        let Some(page) = scan.next_page().await.map_err(hub_error)? else { return Ok(amount) };
-        for entry in page {
-            let message = parked::decode::<IgnoredAny>(&entry.key, &entry.value);
-            if message.is_ok_and(|message| message.is_held) {
-                amount.waiting += 1;
-            } else {
-                amount.dead_letters += 1;
-            }
-        }
-    }
-    amount.has_more_letters = scan.next_page().await.map_err(hub_error)?.is_some();
-    Ok(amount)
-}
-
-/// [`parked_in`] for all partitions.
-pub(crate) async fn parked_anywhere(cluster: &dyn Cluster, prefix: &str) -> Amount {
-    let (partitions, devices) = (all_partitions(&*cluster.hub()), cluster.devices());
-    measure(partitions, |partition| parked_in(&*devices, prefix, partition)).await
-}
 
 /// The positions of the running followers on all nodes. A follower whose records match no route rarely stores its checkpoint.
 #[derive(Default)]

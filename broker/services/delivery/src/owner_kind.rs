@@ -13,8 +13,8 @@ use fleetline_runtime::documents::hub_error;
 use fleetline_types::{Offset, PartitionId};
 use parking_lot::Mutex;
 
-use crate::discards::parked_anywhere;
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
+use crate::parked::amount::parked_anywhere;
 use crate::parked::backlog;
 use crate::parked::needed_records::NeededRecords;
 use crate::progress::{Progress, Report};

@@ -7,6 +7,7 @@
 //!
 //! Not here: delivering parked messages (`scheduler`).
 
+pub(crate) mod amount;
 pub(crate) mod backlog;
 mod index;
 mod letters;

@@ -48,7 +48,7 @@ impl Readers for Delivery {
 
     /// This includes the parked messages of the owners that other services run.
     async fn parked_in(&self, partition: PartitionId) -> Result<Amount, HubError> {
-        crate::discards::parked_in(&*self.devices, "", partition).await
+        crate::parked::amount::parked_in(&*self.devices, "", partition).await
     }
 
     /// An endpoint also has checkpoints in partitions that none of its routes has ever read. It holds nothing there.

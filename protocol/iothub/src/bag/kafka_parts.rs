@@ -13,7 +13,7 @@ use std::borrow::Cow;
 use super::internal::{KAFKA_EMPTY_KEY, KAFKA_HEADER_REST, KAFKA_KEY, KAFKA_NULL_VALUE, KAFKA_NULLS};
 
 /// What the system properties of a stored record say about its Kafka record.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct KafkaParts<'a> {
     long_key: Vec<&'a [u8]>,
     flags: u8,

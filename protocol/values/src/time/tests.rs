@@ -1,3 +1,5 @@
+//! The times that the parser accepts and refuses.
+
 use super::*;
 
 const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";

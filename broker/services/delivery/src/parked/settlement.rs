@@ -13,7 +13,6 @@ use fleetline_types::Offset;
 
 use super::store::BULK_DOCUMENTS;
 use super::{Change, ParkedId, Parking};
-use crate::owner::Owner;
 
 /// For each record that has dead letters from before the replay: the routes and scopes of its delivered outputs.
 #[derive(Default)]
@@ -71,13 +70,16 @@ impl Parking {
 
     /// Deletes the next letter if its window no longer leaves it out. A result is an output of its group's first message, so it is
     /// delivered or parked when the replay has passed any message of the group.
-    pub(crate) async fn settle_left_out(&self, owner: &dyn Owner) -> Result<(), HubError> {
+    pub(crate) async fn settle_left_out<F: Future<Output = Result<bool, HubError>>>(
+        &self,
+        has_aggregated: impl FnOnce(Offset, String) -> F,
+    ) -> Result<(), HubError> {
         let Some(id) = self.next_left_out() else { return Ok(()) };
         if let Versioned { version, value: Some(letter) } = self.get(id).await?
             && letter.is_left_out()
             && letter.offset == Some(id.offset)
             && letter.precedes(self.generation)
-            && owner.has_aggregated(Offset(id.offset), &letter.route).await?
+            && has_aggregated(Offset(id.offset), letter.route.clone()).await?
         {
             self.change(vec![Change { id, version, parked: None }]).await?;
         }

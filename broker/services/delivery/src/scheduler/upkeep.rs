@@ -61,7 +61,9 @@ impl Scheduler {
                     self.add_outputs().await?;
                     has_added_outputs = true;
                 }
-                parking.settle_left_out(&*self.owner).await
+                let has_aggregated =
+                    |offset, route: String| async move { self.owner.has_aggregated(offset, &route).await };
+                parking.settle_left_out(has_aggregated).await
             };
             if let error @ Err(_) = chores.await {
                 pause_after(error).await;
