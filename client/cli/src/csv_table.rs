@@ -8,6 +8,7 @@ pub(crate) struct Table {
     /// The cells of the header, without padding.
     pub(crate) header: Vec<String>,
     pub(crate) header_line: usize,
+    pub(crate) delimiter: u8,
     /// The rows that aren't empty, each with the number of its first line.
     pub(crate) rows: Vec<(usize, Row)>,
 }
@@ -55,7 +56,7 @@ pub(crate) fn read(text: &str, is_required: impl Fn(&str) -> bool) -> Option<Tab
                 .any(|name| name != name.trim());
             rows.extend(records.filter_map(|(line, record)| Some((line, row(record, &header, is_padded)?))));
             let header = header.iter().map(|name| name.trim().to_owned()).collect();
-            return Some(Table { header, header_line: number, rows });
+            return Some(Table { header, header_line: number, delimiter, rows });
         }
         if line.contains(char::is_alphanumeric) {
             rows.push((

@@ -15,7 +15,7 @@ mod tests;
 use std::path::Path;
 
 use clap::{Args, Subcommand};
-use fleetline_settings::definitions::routing::ROUTING;
+use fleetline_settings::definitions::routing::{ROUTING, option_default};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -96,6 +96,32 @@ impl Edit {
             hub_settings::complete(&ROUTING.untyped(), &mut part, &self.stored.value)?;
         }
         self.value["endpoints"][name] = part["endpoints"][name].take();
+        Ok(())
+    }
+
+    /// Adds an endpoint, or changes its given fields. `null` removes a field, and another `kind` removes the fields of the old kind.
+    fn change_endpoint(&mut self, name: &str, definition: &Value) -> Result<(), CliError> {
+        let Some(given) = definition.as_object() else { return self.put_endpoint(name, definition) };
+        let stored = &self.stored.value["endpoints"][name];
+        let mut fields = stored.as_object().cloned().unwrap_or_default();
+        if given.get("kind").is_some_and(|kind| *kind != stored["kind"]) {
+            fields.retain(|field, _| field == "rate");
+        }
+        fields.extend(given.clone());
+        self.put_endpoint(name, &Value::from(fields))?;
+
+        let known = ROUTING.fields();
+        let Some(fields) = self.value["endpoints"][name].as_object_mut() else { return Ok(()) };
+        for (field, _) in given.iter().filter(|(_, value)| value.is_null()) {
+            // The hub keeps an omitted option and an omitted `paused`. An unknown field stays, so that validation refuses it.
+            if let Some(default) =
+                option_default(field).or_else(|| (field == "paused").then_some(json!(false)))
+            {
+                fields.insert(field.clone(), default);
+            } else if known.iter().any(|help| help.name.trim_end_matches("[]") == field.as_str()) {
+                fields.remove(field);
+            }
+        }
         Ok(())
     }
 

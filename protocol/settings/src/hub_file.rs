@@ -111,7 +111,15 @@ fn validate_whole(section: &Setting, value: &Value) -> Vec<Problem> {
     problems
 }
 
-/// An entry of a section that is no hub setting, with the defaults of its omitted fields.
+/// The fields that an existing entry keeps if a file omits them. Their defaults apply only to a new entry, and an export omits those.
+const KEPT_FIELDS: [(&str, &str); 4] = [
+    (messaging::STREAMS.name, "keepAll"),
+    (registry::DEVICES.name, "edge"),
+    (messaging::MQTT_CLIENTS.name, "denyPublish"),
+    (messaging::MQTT_CLIENTS.name, "denySubscribe"),
+];
+
+/// An entry of a section that is no hub setting, with the defaults of the omitted fields that an existing entry doesn't keep.
 ///
 /// # Errors
 /// All differences from the section's schema, with their paths inside the entry.
@@ -129,7 +137,12 @@ pub fn checked_entry(section: &Setting, name: &str, value: Value) -> Result<Valu
     if source_form(section.name).is_some() && value["source"].is_object() {
         problems.retain(|problem| problem.place != "source");
     }
+    let mut omitted = KEPT_FIELDS.to_vec();
+    omitted.retain(|(owner, field)| *owner == section.name && value[*field].is_null());
     item.normalize(&mut value);
+    if let Some(fields) = value.as_object_mut() {
+        fields.retain(|name, _| !omitted.iter().any(|(_, field)| *field == name.as_str()));
+    }
     if let Some(former) = former {
         value[FORMER_RULES] = former;
     }

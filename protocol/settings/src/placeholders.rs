@@ -12,17 +12,23 @@ use crate::schema::{Kind, Schema};
 const ROUTING_TEMPLATES: [&str; 9] =
     ["body", "urlSuffix", "measurement", "topic", "condition", "each", "select", "groupBy", "time"];
 
+/// The templates in which a name in braces is a misspelled placeholder. A `body` can need such braces.
+const NAME_TEMPLATES: [&str; 3] = ["urlSuffix", "measurement", "topic"];
+
 /// Whether a text contains `${…}`.
 pub fn has_placeholder(text: &str) -> bool {
     text.split_once("${").is_some_and(|(_, rest)| rest.contains('}'))
 }
 
-/// Whether a text contains a name in braces, such as `{deviceId}`. Other products write the placeholders of URLs like that.
+/// Whether a text contains a name in braces without `$`, such as `{deviceId}`. Other products write placeholders like that.
 fn has_name_in_braces(text: &str) -> bool {
     let is_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.$".contains(&byte))
     };
-    text.split('{').skip(1).any(|rest| rest.split_once('}').is_some_and(|(name, _)| is_name(name)))
+    text.match_indices('{').any(|(start, _)| {
+        !text[..start].ends_with('$')
+            && text[start + 1..].split_once('}').is_some_and(|(name, _)| is_name(name))
+    })
 }
 
 /// Whether the string at this path is a template, an expression or prose.
@@ -42,7 +48,14 @@ pub(crate) fn find(setting: &str, schema: &Schema, value: &Value) -> Vec<(Proble
     schema.visit_texts(value, "", &mut |schema, path, text| {
         let field = path.rsplit('.').next().unwrap_or_default();
         let is_url = setting == "routing" && field == "url";
+        let is_header = setting == "routing"
+            && path.strip_prefix("endpoints.").is_some_and(|rest| rest.contains(".headers."));
+        if setting == "routing" && !is_header && NAME_TEMPLATES.contains(&field) && has_name_in_braces(text) {
+            let error = "placeholders need a $ before the braces: write ${NAME}, such as ${$connectionDeviceId} for the device's ID";
+            found.push((Problem::new(path, error), text.to_owned()));
+        }
         let is_found = match schema.kind {
+            _ if is_header && has_name_in_braces(text) && serde_json::from_str::<Value>(text).is_err() => true,
             // A generated password can contain any characters.
             Kind::Secret { .. } if field != "token" => text.starts_with("${") && text.ends_with('}'),
             Kind::Secret { .. } | Kind::Text { .. } => {
@@ -51,7 +64,11 @@ pub(crate) fn find(setting: &str, schema: &Schema, value: &Value) -> Vec<(Proble
             _ => false,
         };
         if is_found && !is_free_text(setting, path, field) {
-            let advice = if is_url { ", or use a webhook's urlSuffix, which is a template" } else { "" };
+            let advice = if is_url || is_header {
+                ", or use a webhook's urlSuffix or body, which expand placeholders such as ${$connectionDeviceId}"
+            } else {
+                ""
+            };
             let error = format!("placeholders aren't expanded in this field: write the value itself{advice}");
             found.push((Problem::new(path, error), text.to_owned()));
         }
@@ -95,6 +112,13 @@ mod tests {
             ("routing", endpoint("table", json!("t_${site}")), "endpoints.e.table"),
             ("routing", endpoint("folder", json!("${site}/raw")), "endpoints.e.folder"),
             ("routing", endpoint("urlSuffix", json!("/${site}")), ""),
+            ("routing", endpoint("urlSuffix", json!("/${site}/{deviceId}")), "endpoints.e.urlSuffix"),
+            ("routing", endpoint("topic", json!("out/{deviceId}")), "endpoints.e.topic"),
+            ("routing", endpoint("topic", json!("out/${$connectionDeviceId}")), ""),
+            ("routing", endpoint("measurement", json!("{{kind}}")), "endpoints.e.measurement"),
+            ("routing", endpoint("headers", json!({ "topic": "a {deviceId}" })), "endpoints.e.headers.topic"),
+            ("routing", endpoint("headers", json!({ "Args": r#"{"a":"{b}"}"# })), ""),
+            ("routing", endpoint("body", json!(r#"{"query":"{devices}"}"#)), ""),
             ("routing", json!({ "enrichments": [{ "value": "${site}" }] }), "enrichments[0].value"),
             ("routing", json!({ "routes": [{ "condition": "a = '${b}'" }] }), ""),
             ("mqtt-bridges", json!({ "b": { "to": [{ "prefix": "${site}/" }] } }), "b.to[0].prefix"),

@@ -23,8 +23,8 @@ use fleetline_settings::definitions::kafka::KAFKA;
 use crate::client::Client;
 use crate::errors::Refusal;
 use crate::known_configs::{
-    CLEANUP_POLICY, CONFIGS, CREATE_TIME, LOG_APPEND_TIME, MESSAGE_BYTES_DEFAULT, RETENTION_BYTES,
-    RETENTION_MS, TIMESTAMP_TYPE, Values, values_of,
+    CLEANUP_POLICY, CONFIGS, CREATE_TIME, LOG_APPEND_TIME, MESSAGE_BYTES, MESSAGE_BYTES_DEFAULT,
+    RETENTION_BYTES, RETENTION_MS, TIMESTAMP_TYPE, Values, values_of,
 };
 use crate::topic_admin::{audited, authorize, reported, require_named};
 use crate::topics::{self, Content, Topic};
@@ -146,6 +146,11 @@ fn own_value(retention: StreamRetention, configs: &StreamConfigs, name: &str) ->
             (false, true) => Some(String::new()),
             (false, false) => None,
         },
+        // Clients commonly ask for more than the hub's limit, which applies in any case.
+        MESSAGE_BYTES => configs.get(name).map(|value| {
+            let is_above = value.parse::<u64>().ok() > MESSAGE_BYTES_DEFAULT.parse::<u64>().ok();
+            if is_above { MESSAGE_BYTES_DEFAULT.to_owned() } else { value.clone() }
+        }),
         _ => configs.get(name).cloned(),
     }
 }
@@ -406,5 +411,22 @@ impl Change {
             Compaction::set(configs, false);
         }
         defaults.check_in_sync(in_sync.as_deref(), configs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_size_above_the_limit_is_accepted_and_described_as_the_limit() {
+        let defaults = HubDefaults { retention_ms: None, retention_bytes: None, replicas: 1 };
+        for (given, expected) in [("10485760", "4194304"), ("1000", "1000")] {
+            let (mut retention, mut configs) = (StreamRetention::default(), StreamConfigs::new());
+            set(&mut retention, &mut configs, MESSAGE_BYTES, Some(given)).unwrap();
+            let described = of_stream(retention, &configs, defaults);
+            let config = described.iter().find(|config| config.name == MESSAGE_BYTES).unwrap();
+            assert_eq!(config.value.as_deref(), Some(expected));
+        }
     }
 }

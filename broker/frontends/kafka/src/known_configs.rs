@@ -11,7 +11,7 @@ pub(crate) const RETENTION_BYTES: &str = "retention.bytes";
 pub(crate) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 pub(crate) const CREATE_TIME: &str = "CreateTime";
 pub(crate) const LOG_APPEND_TIME: &str = "LogAppendTime";
-const MESSAGE_BYTES: &str = "max.message.bytes";
+pub(crate) const MESSAGE_BYTES: &str = "max.message.bytes";
 const TIMESTAMP_AFTER: &str = "message.timestamp.after.max.ms";
 const TIMESTAMP_BEFORE: &str = "message.timestamp.before.max.ms";
 

@@ -13,7 +13,7 @@ use fleetline_runtime::discards::{Amount, Discards, backlog_of};
 use fleetline_runtime::readers::{Reader, ReaderKind, Readers, SettingChange};
 use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
 use fleetline_settings::definitions::topic_streams::TOPIC_STREAMS;
-use fleetline_topics::matching::overlap;
+use fleetline_topics::matching::covers;
 use fleetline_types::PartitionId;
 use futures::future::join_all;
 use serde_json::Value;
@@ -25,9 +25,9 @@ fn unreadable(setting: &str) -> HubError {
     HubError::Internal(format!("the setting {setting} can't be parsed"))
 }
 
-/// Whether a filter is gone without a successor. The successor takes over the waiting messages that it matches.
+/// Whether a filter is removed or narrowed. Only a filter that covers it takes over all its waiting messages.
 fn drops_filter(before: &[&str], after: &[&str]) -> bool {
-    before.iter().any(|old| !after.iter().any(|new| overlap(old, new)))
+    before.iter().any(|old| !after.iter().any(|new| covers(new, old)))
 }
 
 fn exported_filters(bridge: &Value) -> Vec<&str> {
@@ -175,9 +175,13 @@ mod tests {
         let before = setting("cloud", "a/#");
         hub.put(MQTT_BRIDGES.name, before.to_string());
         let bridges = BridgeReaders { hub: node.clone(), devices: node.clone(), owners: bridge_owners(node) };
-        for (after, loses) in
-            [(setting("cloud", "#"), false), (setting("cloud", "b"), true), (setting("new", "a/#"), true)]
-        {
+        for (after, loses) in [
+            (setting("cloud", "#"), false),
+            (setting("cloud", "b"), true),
+            (setting("cloud", "a/b/#"), true),
+            (setting("cloud", "+/b"), true),
+            (setting("new", "a/#"), true),
+        ] {
             let change = SettingChange { name: MQTT_BRIDGES.name, before: &before, after: &after };
             let expected = Vec::from_iter(loses.then_some("up to 2 waiting messages of the bridge cloud"));
             assert_eq!(bridges.discarded_by(change).await.0, expected, "{after}");

@@ -35,13 +35,15 @@ pub enum EndpointCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Creates an endpoint, or replaces its definition.
+    /// Creates an endpoint, or changes the given fields of an endpoint.
     #[command(after_help = "Examples:
   fleetline endpoint set pager '{\"kind\": \"webhook\", \"url\": \"https://pager.example/hook\"}'
   fleetline endpoint set db @db.json
       Use a file for a definition with a password, because other users can see command lines.
+  fleetline endpoint set pager '{\"rate\": 10, \"headers\": null}'
+      null removes a field.
 
-A replaced endpoint keeps its position, and the secrets that the new definition omits.
+A changed endpoint keeps its position and the omitted fields. Another kind removes the fields of the old kind.
 `fleetline hub settings show routing --form` shows the fields of each kind.")]
     Set {
         /// The endpoint's name.
@@ -169,7 +171,7 @@ async fn set(rest: &mut Rest, name: &str, definition: &str) -> Result<String, Cl
         .map_err(|error| CliError::Usage(format!("{origin}: {error}\nhint: give a JSON object, or @FILE")))?;
     let mut edit = Edit::begin(rest).await?;
     let is_new = edit.value["endpoints"][name].is_null();
-    edit.put_endpoint(name, &endpoint)?;
+    edit.change_endpoint(name, &endpoint)?;
     edit.save(rest).await?;
     if is_new {
         progress!("hint: `fleetline route set NAME --endpoint {name}` sends messages to it");

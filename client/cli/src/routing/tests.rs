@@ -79,10 +79,29 @@ async fn invalid_changes_are_explained_and_not_sent() {
         ("endpoint|delete|db|--yes", "db is used by these routes: meters"),
         ("endpoint|delete|other|--yes", "there is no endpoint other"),
         ("endpoint|set|db|{'kind': 1}", "line 1, column 2"),
+        (r#"endpoint|set|db|{"tabel":null}"#, "tabel"),
         ("endpoint|set|db|[]", "nothing was changed"),
     ] {
         let error = refused(line).await;
         assert!(error.contains(cause), "{line}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn setting_an_endpoint_changes_only_the_given_fields() {
+    let mut expected = json!({ "kind": "webhook", "url": "https://a/old", "headers": { "X-A": "b" }, "token": "t", "rate": 5 });
+    let stored = json!({ "endpoints": { "h": expected } });
+    expected["url"] = json!("https://a/new");
+    for (definition, expected) in [
+        (r#"{"kind":"webhook","url":"https://a/new"}"#, expected),
+        (
+            r#"{"headers":null,"token":null,"rate":null,"body":null,"allowNonJson":null}"#,
+            json!({ "kind": "webhook", "url": "https://a/old", "allowNonJson": false }),
+        ),
+        (r#"{"kind":"stream","stream":"copy"}"#, json!({ "kind": "stream", "stream": "copy", "rate": 5 })),
+    ] {
+        let changed = written(&stored, &format!("endpoint|set|h|{definition}")).await;
+        assert_eq!(changed["endpoints"]["h"], expected, "{definition}");
     }
 }
 

@@ -31,7 +31,7 @@ pub use postgres_url::{PostgresAddress, PostgresTls};
 pub(super) use validation::{authority, header_name, header_value, http_url};
 pub use webhook_templates::{Piece, Place, has_relative_segment};
 
-use crate::{Schema, Setting, checks, one_of, setting_enum, setting_struct};
+use crate::{Problem, Schema, Setting, checks, one_of, setting_enum, setting_struct};
 
 /// The name of the built-in endpoint, and of the named stream behind it.
 pub const BUILT_IN: &str = "events";
@@ -61,6 +61,7 @@ pub const ROUTING: Setting<Routing> =
 }"#,
         )
         .with_check(validation::check)
+        .with_change_check(check_start_times)
         .needs_level(windows::DEVICE_TIME_LEVEL)
         .on_write(update_built_in_endpoint);
 
@@ -208,6 +209,22 @@ fn update_built_in_endpoint(routing: &mut Value, _current: &Value) {
         endpoints.entry(BUILT_IN).or_insert_with(|| json!({ "kind": "stream", "stream": BUILT_IN }));
     } else {
         endpoints.remove(BUILT_IN);
+    }
+}
+
+/// Refuses another `startTime` for an existing endpoint, because the endpoint keeps its position.
+fn check_start_times(routing: &Value, stored: &Value, out: &mut Vec<Problem>) {
+    let start_of = |endpoint: &Value| endpoint["startTime"].as_str().and_then(|text| parse_time(text).ok());
+    for (name, endpoint) in routing["endpoints"].as_object().into_iter().flatten() {
+        if let Some(known) = stored["endpoints"].get(name)
+            && let Some(start_ms) = start_of(endpoint)
+            && ![start_of(known), known["startMs"].as_u64()].contains(&Some(start_ms))
+        {
+            out.push(Problem::new(
+                &format!("endpoints.{name}.startTime"),
+                "only a new endpoint takes a start time: omit the field, and use `fleetline endpoint replay` to deliver earlier messages",
+            ));
+        }
     }
 }
 

@@ -100,8 +100,16 @@ const MQTT_CLIENT: Schema = object![
     Property::new("byToken", "Whether it may present a token from the OIDC provider.", Schema::BOOLEAN),
     Property::new("publish", "The topic filters that it may publish to.", TEXTS),
     Property::new("subscribe", "The topic filters that it may subscribe to.", TEXTS),
-    Property::new("denyPublish", "The topic filters that it must not publish to.", TEXTS),
-    Property::new("denySubscribe", "The topic filters that it must not receive.", TEXTS),
+    Property::new(
+        "denyPublish",
+        "The topic filters that it must not publish to. If omitted, they stay. `[]` removes them.",
+        TEXTS
+    ),
+    Property::new(
+        "denySubscribe",
+        "The topic filters that it must not receive. If omitted, they stay. `[]` removes them.",
+        TEXTS
+    ),
     Property::new(
         "disabled",
         "Whether it is refused. If omitted, an existing client keeps its state.",

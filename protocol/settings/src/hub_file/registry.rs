@@ -58,11 +58,11 @@ const DEVICE: Schema = object![
         one_of!["enabled", "disabled"]
     ),
     Property::new("statusReason", "The reason for the status.", TEXT),
-    Property::new("edge", "Whether it is an IoT Edge device.", Schema::BOOLEAN),
+    Property::new("edge", "Whether it is an IoT Edge device. If omitted, it keeps its value.", Schema::BOOLEAN),
     Property::new(
         "parent",
-        "The ID of the IoT Edge gateway that it connects through.",
-        Schema::text(device_id)
+        "The ID of the IoT Edge gateway that it connects through. If omitted, it stays. An empty string removes it.",
+        Schema::text(|id| if id.is_empty() { Ok(()) } else { device_id(id) })
     ),
     TAGS,
     DESIRED,

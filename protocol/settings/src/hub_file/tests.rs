@@ -84,3 +84,12 @@ fn a_signalr_hub_stays_in_default_mode_until_a_file_names_another_mode() {
     }
     assert_eq!(hubs(json!({}), &["hubs.chat", "hubs.news"]), json!({ "chat": { "mode": "default" } }));
 }
+
+#[test]
+fn an_omitted_denial_or_edge_gets_no_default() {
+    let client = checked_entry(&messaging::MQTT_CLIENTS, "c", json!({ "denySubscribe": [] })).unwrap();
+    assert_eq!((client.get("denyPublish"), &client["denySubscribe"]), (None, &json!([])));
+    assert_eq!(client["publish"], json!([]));
+    let device = checked_entry(&registry::DEVICES, "d", json!({ "parent": "" })).unwrap();
+    assert_eq!(device, json!({ "parent": "", "tags": {}, "desired": {} }));
+}

@@ -102,9 +102,14 @@ fn patched(entry: Entry<'_>, field: &str, limits: &DocumentLimits) -> Result<Val
     Ok(document.into())
 }
 
+/// The gateway in the field `parent`. An empty string means that there is no gateway.
+fn gateway(parent: &Value) -> Option<&str> {
+    parent.as_str().filter(|id| !id.is_empty())
+}
+
 /// The gateways above a device that the file names, up to one more than the limit.
 fn depth(entry: Entry<'_>, plan: &Plan) -> usize {
-    let parent = |device: &Value| device["parent"].as_str().map(str::to_owned);
+    let parent = |device: &Value| gateway(&device["parent"]).map(str::to_owned);
     std::iter::successors(parent(entry.value), |id| parent(&plan.entry(&DEVICES, id)?))
         .take(LEVELS_MAX + 1)
         .count()
@@ -112,7 +117,7 @@ fn depth(entry: Entry<'_>, plan: &Plan) -> usize {
 
 /// Whether an entry turns a gateway into an ordinary device.
 fn demotes(entry: Entry<'_>) -> bool {
-    entry.before()["edge"] == true && entry.value["edge"] != true
+    entry.before()["edge"] == true && entry.value["edge"] == false
 }
 
 fn changed_meanwhile() -> ResourceError {
@@ -164,7 +169,7 @@ impl Identities {
         }
     }
 
-    /// The gateways that the file prunes or demotes, each with a child that the file neither lists nor prunes.
+    /// The gateways that the file prunes or demotes, each with a child that the file neither prunes nor gives a `parent`.
     async fn gateways_in_use(&self, plan: &Plan) -> ResourceResult<BTreeMap<String, String>> {
         let mut gateways = BTreeMap::new();
         let mut position = Some(String::new());
@@ -175,7 +180,7 @@ impl Identities {
                 if (plan.prunes(&DEVICES, parent)
                     || plan.offers.lock().contains_key(&(DEVICES.name, parent.to_owned())))
                     && !plan.prunes(&DEVICES, &id)
-                    && plan.entry(&DEVICES, &id).is_none()
+                    && plan.entry(&DEVICES, &id).is_none_or(|child| child.get("parent").is_none())
                 {
                     gateways.insert(parent.to_owned(), id);
                 }
@@ -234,7 +239,7 @@ impl Identities {
             auth: self.credentials(entry)?,
             disabled: entry.given_or_kept("status") == "disabled",
             status_reason: text(reason).to_owned(),
-            edge: entry.value["edge"] == true,
+            edge: entry.given_or_kept("edge") == true,
             managed_by: text(entry.given_or_kept("managedBy")).to_owned(),
             ..DeviceSpec::default()
         };
@@ -244,10 +249,28 @@ impl Identities {
         Ok(spec)
     }
 
+    /// A field of a device after the file is applied.
+    async fn planned(&self, id: &str, field: &str, plan: &Plan) -> ResourceResult<Value> {
+        match plan.entry(&DEVICES, id).and_then(|device| device.get(field).cloned()) {
+            Some(given) => Ok(given),
+            None => Ok(self.read(id).await?.map(|stored| stored.value[field].clone()).unwrap_or_default()),
+        }
+    }
+
+    /// Whether a device would have too many gateways above it, including the gateways that only the hub names.
+    async fn is_too_deep(&self, entry: Entry<'_>, plan: &Plan) -> ResourceResult<bool> {
+        let mut parent = entry.value["parent"].clone();
+        for _ in 0..LEVELS_MAX {
+            let Some(id) = gateway(&parent).map(str::to_owned) else { return Ok(false) };
+            parent = self.planned(&id, "parent", plan).await?;
+        }
+        Ok(gateway(&parent).is_some())
+    }
+
     /// Checks that a module's device, or a device's gateway, will exist.
     async fn reference_problem(&self, entry: Entry<'_>, plan: &Plan) -> ResourceResult<Option<Problem>> {
         let key = key_of(entry.name);
-        let (place, id, needs_edge) = match entry.value["parent"].as_str() {
+        let (place, id, needs_edge) = match gateway(&entry.value["parent"]) {
             Some(parent) => ("parent", parent, true),
             None if key.is_module() => {
                 ("", key.device.as_str(), is_system_module(&key) && entry.current.is_none())
@@ -255,14 +278,15 @@ impl Identities {
             None => return Ok(None),
         };
         let is_edge = match plan.entry(&DEVICES, id) {
-            Some(device) => Some(device["edge"] == true),
+            Some(_) => Some(self.planned(id, "edge", plan).await? == true),
             None if plan.prunes(&DEVICES, id) => None,
             None => self.view(&DeviceKey::device(id)).await?.map(|view| view.device.spec.edge),
         };
+        let is_too_deep = self.is_too_deep(entry, plan).await?;
         let text = match is_edge {
             None => format!("there is no device {id}: add it to the section devices"),
             Some(false) if needs_edge => format!("{id} is not an IoT Edge device"),
-            _ if depth(entry, plan) > LEVELS_MAX => {
+            _ if is_too_deep => {
                 format!("the gateways form a cycle, or more than {LEVELS_MAX} levels")
             }
             _ => return Ok(None),
@@ -277,12 +301,13 @@ impl Identities {
         spec: &mut DeviceSpec,
     ) -> ResourceResult<()> {
         let old = old.filter(|old| old.edge == spec.edge);
-        if let Some(old) = old.filter(|_| entry.value["parent"] == entry.before()["parent"]) {
+        let parent = gateway(entry.given_or_kept("parent"));
+        if let Some(old) = old.filter(|_| parent == gateway(&entry.before()["parent"])) {
             (spec.device_scope, spec.parent_scopes) = (old.device_scope.clone(), old.parent_scopes.clone());
             return Ok(());
         }
         let mut above = None;
-        if let Some(id) = entry.value["parent"].as_str() {
+        if let Some(id) = parent {
             above =
                 Some(self.view(&DeviceKey::device(id)).await?.ok_or_else(changed_meanwhile)?.device.scope());
         }
@@ -358,7 +383,7 @@ impl Resources for Identities {
         let mut value = Value::Null;
         match self.spec(entry) {
             Err(ResourceError::Invalid(found)) => problems.extend(found),
-            spec => value = describe_spec(&key_of(entry.name), &spec?, text(&entry.value["parent"])),
+            spec => value = describe_spec(&key_of(entry.name), &spec?, text(entry.given_or_kept("parent"))),
         }
         for (field, limits) in TWIN_PARTS {
             match patched(entry, field, &limits) {

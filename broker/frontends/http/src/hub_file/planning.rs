@@ -395,15 +395,10 @@ pub(super) fn entry_value(plan: &Plan, section: &Setting, name: &str) -> Resourc
     let mut value = value.ok_or_else(|| {
         ResourceError::invalid("", "the entry is nested too deeply, or has a number out of range")
     })?;
-    // The default of this field would let an existing stream delete its records.
-    let skips_default = section.name == STREAMS.name && value.get("keepAll").is_none();
     let removed = value.as_object_mut().filter(|_| is_app(section)).and_then(|fields| fields.remove(REMOVED));
     let mut value = hub_file::checked_entry(section, name, value).map_err(ResourceError::Invalid)?;
     if let Some(paths) = removed {
         value[REMOVED] = paths;
-    }
-    if skips_default && let Some(fields) = value.as_object_mut() {
-        fields.remove("keepAll");
     }
     Ok(value)
 }

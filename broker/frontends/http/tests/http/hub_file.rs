@@ -326,7 +326,7 @@ async fn a_device_with_foreign_modules_or_children_is_not_pruned() {
     assert_eq!(export(&world).await, before);
 
     world.owner("DELETE", "/devices/a-leaf/modules/own", &[], "").await;
-    let pruned = apply(&world, json!({ "devices": { "child": {} } }), true).await;
+    let pruned = apply(&world, json!({ "devices": { "child": { "parent": "" } } }), true).await;
     for line in ["Delete modules a-leaf/m", "Delete devices a-leaf", "Delete devices gateway"] {
         assert!(pruned.iter().any(|found| found == line), "{pruned:?}");
     }
@@ -352,19 +352,29 @@ async fn a_gateway_is_demoted_only_after_its_children_have_left() {
     let world = world();
     let tree = json!({ "a": { "edge": true }, "b": { "edge": true, "parent": "a" }, "c": { "parent": "b" } });
     apply(&world, json!({ "devices": tree }), false).await;
-    let report = post(&world, "/hub/apply", json!({ "sections": { "devices": { "a": {} } } })).await;
-    assert!(report.problems[0].text.contains("such as b"), "{report:?}");
-    assert_eq!(apply(&world, json!({ "devices": { "a": {}, "b": {}, "c": {} } }), false).await.len(), 3);
+    for (devices, cause) in [
+        (json!({ "a": { "edge": false } }), "such as b"),
+        (json!({ "a": { "edge": false }, "b": {} }), "such as b"),
+        (json!({ "a": { "parent": "b" }, "b": {} }), "form a cycle"),
+    ] {
+        let report = post(&world, "/hub/apply", json!({ "sections": { "devices": devices } })).await;
+        assert!(report.problems[0].text.contains(cause), "{report:?}");
+    }
+    let plain = json!({ "edge": false, "parent": "" });
+    assert_eq!(
+        apply(&world, json!({ "devices": { "a": plain, "b": plain, "c": plain } }), false).await.len(),
+        3
+    );
     apply(&world, json!({ "devices": { "a": { "edge": true }, "b": { "edge": true } } }), false).await;
     assert!(!export(&world).await["devices"].to_string().contains("parent"));
 }
 
-/// An export omits these defaults, and deleting the line is how a file takes a child from its gateway.
 #[tokio::test]
-async fn an_omitted_edge_or_parent_is_reset_and_shown_in_the_plan() {
+async fn only_an_explicit_value_resets_edge_or_parent() {
     let world = world();
     apply(&world, json!({ "devices": { "a": { "edge": true }, "b": { "parent": "a" } } }), false).await;
-    let plain = json!({ "devices": { "a": {}, "b": {} } });
+    assert_eq!(apply(&world, json!({ "devices": { "a": {}, "b": {} } }), false).await.len(), 0);
+    let plain = json!({ "devices": { "a": { "edge": false }, "b": { "parent": "" } } });
     let report = post(&world, "/hub/plan", json!({ "sections": plain })).await;
     let mut places: Vec<&str> =
         report.changes.iter().flat_map(|change| &change.fields).map(|field| field.place.as_str()).collect();

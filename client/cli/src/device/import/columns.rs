@@ -38,7 +38,19 @@ const TWIN_WORDS: [&str; 5] = ["tag", "tags", "desired", "reported", "properties
 enum Kind {
     Text,
     Number,
+    /// A number in a file with semicolons. Spreadsheets save such files in countries where a dot separates thousands.
+    RegionalNumber,
     Boolean,
+}
+
+/// Whether the dot of a number such as `1.000` could separate thousands.
+fn may_be_grouped(cell: &str) -> bool {
+    cell.trim_start_matches(['-', '+']).split_once('.').is_some_and(|(first, rest)| {
+        (1..=3).contains(&first.len())
+            && !first.starts_with('0')
+            && rest.len() == 3
+            && first.bytes().chain(rest.bytes()).all(|byte| byte.is_ascii_digit())
+    })
 }
 
 /// Where the cells of a column go.
@@ -84,7 +96,12 @@ impl Field {
         match self.kind {
             Kind::Text => Ok(cell.into()),
             Kind::Boolean => parse_bool(cell).map(Value::from).map_err(|_| invalid("true or false")),
-            Kind::Number => {
+            Kind::RegionalNumber if may_be_grouped(cell) => Err(format!(
+                "{} is {cell:?}, whose dot can separate thousands in a file with semicolons: write {} or {cell}0",
+                escape::line(&self.path.join(".")),
+                cell.replace('.', "")
+            )),
+            Kind::Number | Kind::RegionalNumber => {
                 // A long integer would lose digits as a floating-point number.
                 let fraction =
                     || parse_float(cell).filter(|_| cell.contains(['.', 'e', 'E'])).map(Value::from);
@@ -163,7 +180,12 @@ pub(super) fn fields(
     let mut fields: Vec<Option<Field>> = Vec::new();
     for (index, name) in table.header.iter().enumerate() {
         let mapping = mappings.iter().find(|mapping| mapping.matches(name));
-        let field = mapping.map_or_else(|| Field::named(name), |mapping| mapping.field.clone());
+        let mut field = mapping.map_or_else(|| Field::named(name), |mapping| mapping.field.clone());
+        if let Some(field) =
+            field.as_mut().filter(|field| field.kind == Kind::Number && table.delimiter == b';')
+        {
+            field.kind = Kind::RegionalNumber;
+        }
         if let Some(Field { path, .. }) = &field {
             let overlaps =
                 |earlier: &Field| earlier.path.starts_with(path) || path.starts_with(&earlier.path);

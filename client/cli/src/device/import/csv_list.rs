@@ -303,6 +303,7 @@ mod tests {
             ("id,\na,AAECAwQFBgcICQoLDA0ODw==\n", "column 2 has no name"),
             ("id,tag.site\na,b\n", "the twin's columns are"),
             ("id,tags.a,tags.a.b\na,b,c\n", "set the same field"),
+            ("id;desired.t:number\na;1.000\n", "line 2: properties.desired.t is \"1.000\", whose dot"),
             ("id;desired.t:number\na;1,5\n", "line 2: properties.desired.t must be a number"),
             ("id,status,importMode\na,disabled,updateTwin\n", "line 2: the mode updateTwin"),
             ("PK\u{3}\u{4}", "save the list as CSV"),

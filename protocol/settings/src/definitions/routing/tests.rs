@@ -453,3 +453,19 @@ fn an_upsert_needs_its_key_and_types_need_parquet() {
         assert!(problems(&valid).is_empty(), "{valid}");
     }
 }
+
+#[test]
+fn an_existing_endpoint_takes_no_other_start_time() {
+    let starting =
+        |time: &str| json!({ "endpoints": { "e": { "kind": "stream", "stream": "s", "startTime": time } } });
+    let without = json!({ "endpoints": { "e": { "kind": "stream", "stream": "s" } } });
+    let stored = starting("2026-01-01T00:00:00Z");
+    assert_eq!(ROUTING.new_problems(&stored, &json!({})), []);
+    assert_eq!(ROUTING.new_problems(&starting("2026-01-01T01:00:00+01:00"), &stored), []);
+    assert_eq!(ROUTING.new_problems(&without, &stored), []);
+    for before in [&stored, &without] {
+        let problems = ROUTING.new_problems(&starting("2025-01-01T00:00:00Z"), before);
+        assert_eq!(problems[0].place, "endpoints.e.startTime");
+        assert!(problems[0].text.contains("endpoint replay"), "{problems:?}");
+    }
+}
