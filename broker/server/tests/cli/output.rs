@@ -61,10 +61,12 @@ fn consumer_groups_have_the_standard_verbs() {
     }
     assert_has(&node.run(&https(&on_jobs("group delete billing --yes")), 0), &["deleted"]);
 
-    for (group, warns) in [("$route/archive/1", true), ("$mine", false)] {
+    for (group, is_refused) in [("$route/archive/1", true), ("$mine", false)] {
         let mut consume = command(directory.path(), &on_jobs(&format!("consume --group {group} --max 1")));
-        let said = String::from_utf8(consume.output().unwrap().stderr).unwrap();
-        assert_eq!(said.contains("can skip the records"), warns, "{group}: {said}");
+        let output = consume.output().unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(error.contains("belongs to a service of the hub"), is_refused, "{group}: {error}");
+        assert_eq!(output.status.success(), !is_refused, "{group}: {error}");
     }
 }
 
