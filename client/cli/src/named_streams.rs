@@ -259,8 +259,7 @@ mod tests {
     #[tokio::test]
     async fn creating_and_updating_send_only_the_given_limits() {
         let stream = r#"{"name":"alarms","keepAll":false,"effectiveRetentionMs":172800000,"effectiveRetentionBytes":1048576}"#;
-        let responses =
-            vec![fake_response(201, stream), fake_response(200, "[]"), fake_response(200, stream)];
+        let responses = vec![fake_response(201, stream), fake_response(200, stream)];
         let mut hub = FakeHub::start(responses).await;
         let created = run(&hub, "create alarms --retention 2d").await.unwrap();
         assert_eq!(created, "created the stream alarms, with the retention 2d or 1MiB per partition");
@@ -272,7 +271,6 @@ mod tests {
 
         assert_eq!(run(&hub, "update alarms").await.unwrap_err().exit_code(), 2);
         run(&hub, "update alarms --retention-bytes 1MiB").await.unwrap();
-        assert_eq!(hub.asked().await.line, "GET /hub/streams?api-version=2021-04-12");
         let request = hub.asked().await;
         assert_eq!(request.line, "PATCH /hub/streams/alarms?api-version=2021-04-12");
         assert_eq!(request.json(), json!({ "retentionBytes": 1 << 20 }));

@@ -182,8 +182,10 @@ async fn the_last_use_of_a_token() {
         one.control.propose(&command).await.unwrap();
     }
     one.group.add_learner(NodeId(2)).await.unwrap();
-    let year = Duration::from_secs(365 * 24 * 3600);
-    let token = one.join_tokens.create(year, 1).await.unwrap();
+    let day = Duration::from_secs(24 * 3600);
+    let refusal = one.join_tokens.create(day + Duration::from_secs(1), 1).await.unwrap_err().to_string();
+    assert!(refusal.contains("at most one day") && one.control.view().tokens.is_empty(), "{refusal}");
+    let token = one.join_tokens.create(day, 1).await.unwrap();
     let ends = one.control.view().tokens.values().next().unwrap().expires;
     assert!(ends <= one.join_tokens.clock.wall().plus_ms(24 * 3600 * 1000));
     drop(two.control.watch().wait_for(|state| !state.tokens.is_empty()).await);

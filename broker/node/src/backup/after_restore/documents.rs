@@ -44,9 +44,17 @@ mod tests {
         "a document",
         "const REGISTRATIONS_PREFIX",
     ];
-    /// Texts in such files that look like names of documents, but are media types, actions, topics, links or settings.
-    const OTHER_NAMES: [&str; 6] =
-        ["application/", "text/", "functions/", "clients/", "function-app/", "console/#"];
+    /// Texts in such files that look like names of documents, but are media types, actions, topics, links, settings or keys
+    /// within a declared table.
+    const OTHER_NAMES: [&str; 7] = [
+        "application/",
+        "text/",
+        "functions/",
+        "clients/",
+        "function-app/",
+        "console/#",
+        "rejected/{reader}",
+    ];
 
     fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
         for entry in std::fs::read_dir(folder).unwrap() {
