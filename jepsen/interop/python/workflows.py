@@ -146,7 +146,8 @@ def operating_runs() -> None:
         equal(listed(workflow, "--until", "2h"), [], "old runs")
         [counts] = json.loads(cli("status", app, "--json"))["value"]
         equal([counts[name] for name in ("live", "ended", "failed")], [1, 1, 1], "the counters")
-        refusal = runner.rest(method="PUT", path=f"/workflows/{app}", body=source({"renamed": chain()}))
+        renamed, unconfirmed = source({"renamed": chain()}), {"fleetline-confirm": "no"}
+        refusal = runner.rest(method="PUT", path=f"/workflows/{app}", body=renamed, headers=unconfirmed)
         equal(refusal["status"], 409, "a deployment that would cancel a run")
 
         deploy(app, {"w": chain(Fixed=compose("@triggerBody()"))})

@@ -3,7 +3,8 @@
 
 use std::borrow::Cow;
 
-use http::{Method, Uri};
+use fleetline_types::confirmation::{DISCARD, HEADER};
+use http::{HeaderValue, Method, Request};
 
 pub(super) fn routed_path<'a>(method: &Method, path: &'a str) -> Option<Cow<'a, str>> {
     // Event Hubs senders post to this path if their stream is named `workflows`.
@@ -13,11 +14,13 @@ pub(super) fn routed_path<'a>(method: &Method, path: &'a str) -> Option<Cow<'a, 
     Some(short_path(path).map_or(Cow::Borrowed(path), Cow::Owned))
 }
 
-pub(super) fn rewrite(uri: &mut Uri) {
-    if let Some(path) = short_path(uri.path())
-        && let Ok(short) = format!("{path}?{}", uri.query().unwrap_or_default()).parse()
+/// Azure's clients can't confirm a change that discards data, so their requests count as confirmed.
+pub(super) fn rewrite<B>(request: &mut Request<B>) {
+    if let Some(path) = short_path(request.uri().path())
+        && let Ok(short) = format!("{path}?{}", request.uri().query().unwrap_or_default()).parse()
     {
-        *uri = short;
+        *request.uri_mut() = short;
+        request.headers_mut().insert(HEADER, HeaderValue::from_static(DISCARD));
     }
 }
 
@@ -42,12 +45,24 @@ fn after<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
+    use fleetline_runtime::discards::Consent;
+
     use super::*;
 
     #[test]
     fn a_stream_named_workflows_keeps_its_path() {
         assert_eq!(routed_path(&Method::POST, "/workflows/messages"), None);
         assert!(routed_path(&Method::GET, "/workflows/messages").is_some());
+    }
+
+    #[test]
+    fn only_requests_of_azures_clients_count_as_confirmed() {
+        let of_azure = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Logic/workflows/w";
+        for (path, expected) in [(of_azure, Consent::Given), ("/workflows/g/w", Consent::Missing)] {
+            let mut request = Request::delete(path).body(()).unwrap();
+            rewrite(&mut request);
+            assert_eq!((request.uri().path(), Consent::of(request.headers())), ("/workflows/g/w", expected));
+        }
     }
 
     #[test]

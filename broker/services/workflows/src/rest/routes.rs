@@ -173,7 +173,7 @@ impl RestApi for Api {
     }
 
     fn rewrite(request: &mut http::Request<hyper::body::Incoming>) {
-        mount::rewrite(request.uri_mut());
+        mount::rewrite(request);
     }
 
     fn error_body(error: &RestError) -> serde_json::Value {
