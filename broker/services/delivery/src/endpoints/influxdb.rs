@@ -4,6 +4,7 @@
 
 mod field_types;
 mod line;
+mod recent_values;
 #[cfg(test)]
 mod tests;
 

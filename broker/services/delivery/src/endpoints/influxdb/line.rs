@@ -13,6 +13,7 @@ use fleetline_values::time::{InvalidTime, TimeReader};
 use fleetline_values::{parse_float, parse_integer};
 
 use super::field_types::{FieldType, FieldTypes, Offered};
+use super::recent_values::RecentValues;
 use crate::endpoints::conversion::{is_non_finite, time_reader};
 use crate::failure::Unfit;
 
@@ -52,6 +53,8 @@ pub(super) struct LineFormat {
     time_field: Option<String>,
     times: TimeReader,
     pub(super) types: FieldTypes,
+    /// `None` if the endpoint says what makes a series. A later message then replaces the values for its time.
+    recent: Option<RecentValues>,
 }
 
 impl LineFormat {
@@ -65,6 +68,7 @@ impl LineFormat {
             floats: setting.floats.clone(),
             times: time_reader(&setting.time_zone, setting.date_order)?,
             types: FieldTypes::default(),
+            recent: (setting.tags.is_empty() && setting.sender_tag).then(RecentValues::default),
         })
     }
 
@@ -112,7 +116,8 @@ impl LineFormat {
         lines: &mut Lines,
     ) -> Result<(), String> {
         let mut fields = self.values_of(output, body)?;
-        let time = match self.time_field.as_ref().and_then(|name| Some((name, fields.remove(name)?))) {
+        let own_time = self.time_field.as_ref().and_then(|name| Some((name, fields.remove(name)?)));
+        let time = match own_time {
             Some((name, value)) => self
                 .time_of(value, output)
                 .map_err(|cause| format!("the time field {name:?} can't be read: {cause}"))?,
@@ -142,6 +147,7 @@ impl LineFormat {
             return Err("the measurement starts with #".to_owned());
         }
         let out = &mut lines.text;
+        let start = out.len();
         write_name("the measurement", measurement, &[',', ' '], out)?;
         for (name, value) in tags.iter().filter(|(_, value)| !value.is_empty()) {
             out.push(',');
@@ -149,12 +155,17 @@ impl LineFormat {
             write_name("its value", value, &[',', '=', ' '], out)
                 .map_err(|cause| format!("the tag {name:?}: {cause}"))?;
         }
+        let series = start..out.len();
         for (index, (name, value)) in fields.iter().enumerate() {
             out.push(if index == 0 { ' ' } else { ',' });
             write_key(if name == RESERVED_FIELD { RENAMED_FIELD } else { name.as_str() }, out)?;
             if let Some(own) = self.write_value(name, value, out)? {
                 self.types.offer((measurement, name), own, output.message.key(), &mut lines.fields)?;
             }
+        }
+        if let (Some(recent), Some(_)) = (&self.recent, own_time) {
+            let values = fields.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+            recent.claim((&out[series], time), values, &output.message)?;
         }
         out.push(' ');
         out.push_str(&time.to_string());

@@ -95,6 +95,48 @@ async fn a_text_is_refused_after_the_database_has_accepted_a_number() {
     assert_eq!(sent, ["telemetry,module=m,sender=pump\\ 1 kw=1.5 1000000007\n"]);
 }
 
+/// The results of writing each body in turn, as the message of its sender at its offset.
+fn written(setting: Value, messages: &[(u64, &str, Value)]) -> Vec<Result<(), String>> {
+    let format = format_of(setting);
+    let write = |(offset, sender, body): &(u64, &str, Value)| {
+        format.write(&output(*offset, sender, &body.to_string()), &mut Lines::default())
+    };
+    messages.iter().map(write).collect()
+}
+
+#[test]
+fn without_tags_a_point_overwrites_no_value_of_another_message() {
+    let (noon, later) = ("2026-07-01T12:00:00Z", "2026-07-01T12:00:01Z");
+    for (one, other) in [(json!("s1"), json!("s2")), (json!(1), json!(2))] {
+        let messages = [
+            (1, "gw", json!({ "t": noon, "id": one, "v": 20 })),
+            (2, "gw", json!({ "t": "2026-07-01T14:00:00+02:00", "id": other, "v": 20 })),
+            // A repeated request, a duplicate, another field, another time, another sender, and no time.
+            (1, "gw", json!({ "t": noon, "id": one, "v": 21 })),
+            (3, "gw", json!({ "t": noon, "id": one, "v": 21 })),
+            (4, "gw", json!({ "t": noon, "w": 5 })),
+            (5, "gw", json!({ "t": later, "id": other, "v": 22 })),
+            (6, "gw2", json!({ "t": noon, "id": other, "v": 23 })),
+            (7, "gw", json!({ "id": other, "v": 24 })),
+        ];
+        let mut results = written(json!({ "timeField": "t" }), &messages);
+        let refusal = results.remove(1).unwrap_err();
+        assert!(refusal.contains(r#"overwrite "id" of another message"#), "{refusal}");
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+    }
+}
+
+#[test]
+fn with_tags_a_later_message_corrects_its_point() {
+    let messages = [1, 2].map(|offset| (offset, "meter", json!({ "t": 1_782_907_200, "kwh": offset })));
+    assert!(written(json!({ "timeField": "t" }), &messages)[1].is_err());
+    for setting in
+        [json!({ "timeField": "t", "tags": ["sender"] }), json!({ "timeField": "t", "senderTag": false })]
+    {
+        assert_eq!(written(setting, &messages), [Ok(()), Ok(())]);
+    }
+}
+
 #[test]
 fn a_body_whose_fields_exceed_the_memory_limit_is_refused() {
     let output = message(&json!({ "v": vec![0; 10_000] }));
