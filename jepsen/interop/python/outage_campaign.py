@@ -6,13 +6,16 @@ meets only the restarts, because it can't be paused. `INTEROP_OUTAGE_SEED` repea
 
 import contextlib
 import http.server
+import itertools
 import json
 import os
 import random
+import subprocess
 import tempfile
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +33,7 @@ RETENTION_S = 15
 # The readers have a backlog, and their pauses between attempts have grown during the outage.
 CATCH_UP_S = 600
 ROUTE, FUNCTION, WORKFLOW, BRIDGE = "endpoint:db", "function:site/store", "workflow:plant/ticket", "bridge:plant"
+READERS = (ROUTE, FUNCTION, WORKFLOW, BRIDGE)
 DEAD_LETTER_OWNERS = {ROUTE: "db", FUNCTION: "function:site.store", BRIDGE: BRIDGE}
 FUNCTION_APP = """
 import os, urllib.request
@@ -50,6 +54,7 @@ class Receivers:
         self.is_down = False
         # The numbers of the readings that each reader has delivered, in their order.
         self.delivered: dict[str, list[int]] = defaultdict(list)
+        self.refused: dict[str, list[int]] = defaultdict(list)
         receivers = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -76,9 +81,42 @@ class Receivers:
         if self.is_down and reader != WORKFLOW:
             return 503
         if isinstance(reading["temperature"], str):
+            self.refused[reader].append(reading["number"])
             return 400
         self.delivered[reader].append(reading["number"])
         return 200
+
+
+class DeviceLog:
+    """Follows the device partitions, and notes where their records are."""
+
+    def __init__(self) -> None:
+        # The partition and the offset of each reading.
+        self.places: dict[int, tuple[int, int]] = {}
+        # The offsets of the hub's own events, by partition.
+        self.events: dict[int, list[int]] = defaultdict(list)
+        info = runner.info()
+        options = ["--context", info["contexts"][0], "--from", "earliest", "--events", "--json"]
+        self.process = subprocess.Popen([info["binary"], "device", "monitor", *options], stdout=subprocess.PIPE)
+        threading.Thread(target=self.follow, daemon=True).start()
+
+    def follow(self) -> None:
+        assert self.process.stdout
+        for record in map(json.loads, self.process.stdout):
+            body = record.get("body")
+            if isinstance(body, dict) and "padding" in body:
+                self.places[body["number"]] = (record["partition"], record["offset"])
+            else:
+                self.events[record["partition"]].append(record["offset"])
+
+    def has_reached(self, numbers: set[int], sender_of: list[str]) -> bool:
+        """Whether it has seen each sender's newest reading among these."""
+        assert self.process.poll() is None, "the reader of the log has ended"
+        return all(number in self.places for number in {sender_of[n]: n for n in sorted(numbers)}.values())
+
+    def end(self) -> None:
+        self.process.kill()
+        self.process.wait()
 
 
 class Campaign:
@@ -98,6 +136,7 @@ class Campaign:
         # Readings of devices whose request has failed with an unknown outcome.
         self.uncertain: set[int] = set()
         self.receivers = Receivers()
+        self.log = DeviceLog()
         self.broker = Mosquitto(
             f"persistence true\npersistence_location {folder}/\nmax_queued_messages 1000000\n"
             f"message_size_limit {padding + 1000}\n"
@@ -190,18 +229,17 @@ class Campaign:
 
     def run(self) -> None:
         self.create_readers()
-        readers = (ROUTE, FUNCTION, WORKFLOW, BRIDGE)
 
         def all_deliver() -> bool:
             self.send(self.good)
-            return all(self.receivers.delivered[reader] for reader in readers)
+            return all(self.receivers.delivered[reader] for reader in READERS)
 
         # The readers start at the end of the log, so only later readings count.
         until("each reader delivers", all_deliver, pause_max_s=3)
-        for numbers in self.acknowledged.values():
+        for numbers in (*self.acknowledged.values(), self.uncertain):
             numbers.clear()
         self.send(self.good)
-        until("the first readings arrive", lambda: not any(self.missing(reader) for reader in readers))
+        until("the first readings arrive", lambda: not any(self.missing(reader) for reader in READERS))
 
         print("the outage begins", flush=True)
         self.receivers.is_down = True
@@ -218,7 +256,6 @@ class Campaign:
         self.receivers.is_down = False
         self.broker.start()
         runner.fleetline(arguments=["workflows", "enable", "plant/ticket"])
-        self.send([self.bad, *self.good], temperature=95)
 
     def dead_letters(self, reader: str) -> set[int]:
         numbers, query = set[int](), ""
@@ -230,46 +267,109 @@ class Campaign:
             query = f"?from={page['next']}"
 
     def sent_to(self, reader: str) -> set[int]:
-        return self.acknowledged["topics" if reader == BRIDGE else "devices"]
+        """The acknowledged readings, and those that the hub has stored without acknowledging them."""
+        if reader == BRIDGE:
+            return self.acknowledged["topics"]
+        return self.acknowledged["devices"] | ({number for number in self.uncertain if number in self.log.places})
 
-    def missing(self, reader: str) -> int:
-        """The number of acknowledged readings that are neither delivered, nor dead letters, nor failed runs."""
+    def missing(self, reader: str) -> set[int]:
+        """The readings that are neither delivered, nor dead letters, nor failed runs."""
         undelivered = self.sent_to(reader) - set(self.receivers.delivered[reader])
         if reader == WORKFLOW:
-            return len(undelivered) - len(get("/workflows/plant/ticket/runs?status=Failed&$top=250")["value"])
+            refused = set(self.receivers.refused[WORKFLOW])
+            failed_runs = get("/workflows/plant/ticket/runs?status=Failed&$top=250")["value"]
+            return undelivered - refused if len(failed_runs) == len(refused) else undelivered
         letters = self.dead_letters(reader)
         given_up = {self.sender_of[number] for number in letters} - {self.bad["deviceId"]}
         equal(given_up, set(), f"the good senders among the dead letters of {reader}")
-        return len(undelivered - letters)
+        return undelivered - letters
 
-    def outdated(self, reader: str) -> list[str]:
-        """The good senders whose last delivered reading isn't their newest."""
-        last = {self.sender_of[number]: number for number in self.receivers.delivered[reader]}
-        newest = {self.sender_of[number]: number for number in sorted(self.sent_to(reader))}
-        return [name for name in newest if name != self.bad["deviceId"] and last.get(name) != newest[name]]
+    def catch_up(self, witnesses: list[dict[str, Any]], temperature: int) -> None:
+        """Sends a reading of each sender, and waits until all readers have finished these readings.
 
-    def problems(self) -> list[str]:
-        found, losses = [], stored_losses()
-        for reader in (ROUTE, FUNCTION, WORKFLOW, BRIDGE):
-            missing, lost = self.missing(reader), losses.get(reader, 0)
-            # A lost record, or a failed run, may stand for a reading that wasn't acknowledged.
-            if not missing <= lost <= missing + (0 if reader == BRIDGE else len(self.uncertain)):
-                found.append(f"{reader} misses {missing} messages, and its stored loss is {lost}")
-            if outdated := self.outdated(reader):
-                found.append(f"{reader} hasn't delivered the newest readings of {outdated} last")
-        alarms = sorted(alarm["deviceId"] for alarm in get("/hub/alarms?state=all&rule=hot")["alarms"])
-        if alarms != sorted(sender["deviceId"] for sender in self.good):
-            found.append(f"the devices with alarms are {alarms}")
-        return found
+        The `witnesses` send further readings while only the bad sender waits.
+        """
+        known_losses = None
+
+        def has_caught_up() -> bool:
+            nonlocal known_losses
+            # A new loss may include the readings that this waits for.
+            if (losses := stored_losses()) != known_losses:
+                known_losses = losses
+                self.send([self.bad, *self.good], temperature)
+            waiting = {}
+            for reader in READERS:
+                newest = {self.sender_of[number]: number for number in sorted(self.sent_to(reader))}
+                if unfinished := self.missing(reader) & set(newest.values()):
+                    waiting[reader] = sorted(self.sender_of[number] for number in unfinished)
+            print(f"waiting for {waiting}, lost: {losses}", flush=True)
+            if witnesses and set().union(*waiting.values()) == {self.bad["deviceId"]}:
+                self.send(witnesses, temperature)
+            return not waiting
+
+        until("the readers catch up", has_caught_up, within_s=CATCH_UP_S, pause_max_s=5)
+
+    def outdated(self, reader: str, end: int) -> list[str]:
+        """The senders whose last delivered reading before the number `end` isn't the newest of those readings."""
+        delivered = [number for number in self.receivers.delivered[reader] if number < end]
+        last = {self.sender_of[number]: number for number in delivered}
+        newest = {self.sender_of[number]: number for number in sorted(delivered)}
+        return [name for name in newest if last[name] != newest[name]]
+
+    def describe(self, reader: str, missing: set[int]) -> str:
+        """The stored loss and the missing readings of a reader, by partition or by topic."""
+        loss = next((loss for loss in get("/hub/losses")["losses"] if loss["reader"] == reader), {"partitions": []})
+        stored = {share["partition"]: share["records"] for share in loss["partitions"]}
+        groups: dict[object, list[int]] = defaultdict(list)
+        if reader == BRIDGE:
+            # The campaign can't see the offsets of topics.
+            for number in sorted(self.sent_to(BRIDGE)):
+                groups[self.sender_of[number]].append(number)
+            topics = [
+                f"\n  out/{name} misses its messages {spans(at for at, n in enumerate(numbers) if n in missing)}"
+                for name, numbers in groups.items()
+            ]
+            return f"\n  stored by partition: {stored}{''.join(topics)}"
+        for partition, offset in (self.log.places[number] for number in missing if number in self.log.places):
+            groups[partition].append(offset)
+        return "".join(
+            f"\n  partition {partition}: {stored.get(partition, 0)} stored, {len(groups[partition])} missing at "
+            f"{spans(groups[partition])}, the hub's own events at {spans(self.log.events[partition])}"
+            for partition in stored.keys() | groups.keys()
+            if stored.get(partition, 0) != len(groups[partition])
+        )
 
     def check(self) -> None:
-        ends = time.monotonic() + CATCH_UP_S
-        while (problems := self.problems()) and time.monotonic() < ends:
-            print(problems, flush=True)
-            time.sleep(5)
-        equal(problems, [], "problems")
+        self.catch_up([], temperature=95)
+        end = len(self.sender_of)
+        # A reader may finish a reading ahead of its position, or before it stores a loss. It can't do so twice in a row.
+        self.catch_up(self.good, temperature=95)
+        until("the log is read", lambda: self.log.has_reached(self.acknowledged["devices"], self.sender_of))
+
+        problems, losses = [], stored_losses()
+        for reader in READERS:
+            missing, lost = self.missing(reader), losses.get(reader, 0)
+            if len(missing) != lost:
+                details = self.describe(reader, missing)
+                problems.append(f"{reader} misses {len(missing)} messages, and its stored loss is {lost}{details}")
+            if outdated := self.outdated(reader, end):
+                problems.append(f"{reader} hasn't delivered the newest readings of {outdated} last")
+        assert not problems, "\n".join(problems)
+
+        def has_all_alarms() -> bool:
+            alarms = sorted(alarm["deviceId"] for alarm in get("/hub/alarms?state=all&rule=hot")["alarms"])
+            return alarms == sorted(sender["deviceId"] for sender in self.good)
+
+        until("each good sender has one alarm", has_all_alarms)
         counts = {kind: len(numbers) for kind, numbers in self.acknowledged.items()}
-        print(f"== acknowledged: {counts}, uncertain: {len(self.uncertain)}, lost: {stored_losses()}", flush=True)
+        print(f"== acknowledged: {counts}, uncertain: {len(self.uncertain)}, lost: {losses}", flush=True)
+
+
+def spans(numbers: Iterable[int]) -> str:
+    """Numbers as text such as `[3-7, 9]`."""
+    runs = itertools.groupby(enumerate(sorted(numbers)), lambda pair: pair[1] - pair[0])
+    groups = [[number for _, number in run] for _, run in runs]
+    return "[" + ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in groups) + "]"
 
 
 def stored_losses() -> dict[str, int]:
@@ -280,6 +380,7 @@ def run_campaign(padding: int, round_messages: int) -> None:
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
         campaign = Campaign(Path(folder), padding, round_messages)
         cleanup.callback(campaign.broker.end)
+        cleanup.callback(campaign.log.end)
         campaign.run()
         campaign.check()
 
@@ -298,7 +399,7 @@ def small_disks() -> None:
     if problem := runner.info()["limitProblem"]:
         skip(f"needs the permission to mount small file systems: {problem}")
     run_campaign(padding=100_000, round_messages=250)
-    equal({ROUTE, FUNCTION, WORKFLOW, BRIDGE} - stored_losses().keys(), set(), "the readers without a loss")
+    equal(set(READERS) - stored_losses().keys(), set(), "the readers without a loss")
     expect("POST", "/hub/losses/ack", body={"reader": "*"})
     equal(stored_losses(), {}, "the losses after their acknowledgement")
 
