@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::stream::HubError;
 use fleetline_types::{Backoff, Offset, PartitionId};
+use tokio::time::Instant;
 
 use crate::cursor::{Cursor, CursorStore, Start};
 use crate::losses;
@@ -205,7 +206,11 @@ impl Follower {
             );
             cursor.next = page.first;
         }
+        let (first, read_at) = (page.first, Instant::now());
         cursor.next = handler.page(page, cursor).await?;
+        if let Some(reader) = handler.lost_by() {
+            losses::withdraw(cluster, || reader, cursor.partition(), first..cursor.next, read_at).await;
+        }
         if cursor.is_due(self.save_interval) {
             cursor.save().await?;
         }

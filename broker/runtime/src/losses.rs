@@ -5,13 +5,17 @@
 //! partition, so they outlast a deleted stream. [`LossReport`] shows them until an operator acknowledges them.
 //!
 //! Invariant: a record is counted once, however often its loss is reported. So a reader reports a loss before it passes it.
+//!
+//! A deleted record is no loss if the reader has processed it. A reader therefore names the records that it has finished ahead of its
+//! position ([`record_except`]), and reports the records that it has processed from memory ([`withdraw`]).
 
 mod report;
 #[cfg(test)]
 pub(crate) mod samples;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind, Offsets};
@@ -21,6 +25,7 @@ use fleetline_hub::log_limit::LogLimit;
 use fleetline_hub::stream::HubError;
 use fleetline_types::{Feature, Gaps, Offset, PartitionId};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 pub use self::report::LossReport;
 use crate::codec::Codec;
@@ -34,6 +39,8 @@ const LOSSES: Table<Loss> = Table::new("losses/", CODEC).ignoring_undecodable();
 const HOME: PartitionId = PartitionId(0);
 /// How many reports about senders a document remembers. A failover repeats only the latest reports.
 const SENDER_REPORTS_MAX: usize = 512;
+/// No loss is assumed for a reader that passes its records within this time of reading them.
+pub(crate) const ASSUMED_AFTER: Duration = Duration::from_secs(5);
 
 /// All kinds of documents that losses are stored in.
 pub const DOCUMENTS: &[DocumentKind] = &[LOSSES.after_restore(AfterRestore::Rewrite(after_restore))];
@@ -71,20 +78,40 @@ impl Loss {
         if self.is_rejected { format!("rejected/{reader}") } else { format!("{partition}/{reader}") }
     }
 
-    /// Counts the records of a range that aren't counted yet, and returns their number.
-    fn add_range(&mut self, gaps: &Gaps, missed: &Range<Offset>, is_assumed: bool) -> u64 {
-        let (until, mut assumed_from) = (Offset(self.until), self.assumed_from.map(Offset));
+    /// Counts the records of a range that aren't counted yet, and returns their number. The reader has `finished` some records ahead
+    /// of its position, and these are no loss.
+    fn add_range(
+        &mut self,
+        gaps: &Gaps,
+        missed: &Range<Offset>,
+        finished: &BTreeSet<u64>,
+        is_assumed: bool,
+    ) -> u64 {
+        let until = Offset(self.until);
         if missed.start >= until {
-            assumed_from = None;
-        } else if let Some(from) = assumed_from.filter(|from| *from < missed.start) {
-            // The reader has processed these records after all.
-            self.records = self.records.saturating_sub(gaps.count(from..missed.start));
-            assumed_from = Some(missed.start);
+            // An operator may have moved the reader past the assumed loss.
+            self.assumed_from = None;
         }
+        self.withdraw_before(gaps, missed.start);
+        let finished_in = |from: Offset, end: Offset| finished.range(from.0..end.max(from).0).count() as u64;
         let first_new = missed.start.max(until);
-        self.assumed_from = is_assumed.then(|| assumed_from.unwrap_or(first_new).0);
+        if is_assumed {
+            self.assumed_from = self.assumed_from.or(Some(first_new.0));
+        } else if let Some(from) = self.assumed_from {
+            self.records = self.records.saturating_sub(finished_in(Offset(from), missed.end.min(until)));
+            self.assumed_from = Some(from.max(missed.end.0)).filter(|from| *from < self.until);
+        }
         self.until = until.max(missed.end).0;
-        gaps.count(first_new..Offset(self.until).max(first_new))
+        gaps.count(first_new..missed.end.max(first_new)).saturating_sub(finished_in(first_new, missed.end))
+    }
+
+    /// Takes back the assumed loss before `next`, because the reader has processed these records after all.
+    fn withdraw_before(&mut self, gaps: &Gaps, next: Offset) {
+        let end = next.0.min(self.until);
+        if let Some(from) = self.assumed_from.filter(|from| *from < end) {
+            self.records = self.records.saturating_sub(gaps.count(Offset(from)..Offset(end)));
+            self.assumed_from = (end < self.until).then_some(end);
+        }
     }
 
     /// Counts the messages that no earlier report about the same range had, and returns their number.
@@ -122,6 +149,20 @@ pub async fn record(
     partition: PartitionId,
     missed: Range<Offset>,
 ) -> Result<(), HubError> {
+    record_except(cluster, reader, partition, missed, &BTreeSet::new()).await
+}
+
+/// Like [`record`], for a reader that has `finished` the records at these offsets ahead of its position.
+///
+/// # Errors
+/// As [`record`].
+pub async fn record_except(
+    cluster: &dyn Cluster,
+    reader: &ReaderId,
+    partition: PartitionId,
+    missed: Range<Offset>,
+    finished: &BTreeSet<u64>,
+) -> Result<(), HubError> {
     if missed.is_empty() {
         return Ok(());
     }
@@ -129,7 +170,55 @@ pub async fn record(
     if gaps.count(missed.clone()) == 0 {
         return Ok(());
     }
-    store(cluster, Loss::of(reader, partition), |loss| loss.add_range(&gaps, &missed, false)).await
+    store(cluster, Loss::of(reader, partition), |loss| loss.add_range(&gaps, &missed, finished, false)).await
+}
+
+/// Reports that a reader has processed records that it had read at `read_at`. If they were deleted meanwhile, the partition's leader
+/// may have counted them as lost, and this corrects the count. It costs nothing unless the reader has taken several seconds.
+///
+/// If the correction can't be stored, the count stays too high, and the reader continues.
+pub async fn withdraw(
+    cluster: &dyn Cluster,
+    reader: impl FnOnce() -> ReaderId + Send,
+    partition: PartitionId,
+    processed: Range<Offset>,
+    read_at: Instant,
+) {
+    if processed.is_empty()
+        || read_at.elapsed() < ASSUMED_AFTER
+        || !cluster.devices().supports(Feature::StoredLosses)
+    {
+        return;
+    }
+    let reader = reader();
+    if let Err(error) = Box::pin(store_withdrawal(cluster, &reader, partition, processed)).await {
+        tracing::debug!(%reader, %partition, %error, "the stored loss of a reader may include processed records");
+    }
+}
+
+async fn store_withdrawal(
+    cluster: &dyn Cluster,
+    reader: &ReaderId,
+    partition: PartitionId,
+    processed: Range<Offset>,
+) -> Result<(), HubError> {
+    let hub = cluster.hub();
+    let deleted_until = hub.partition_info(partition).await?.start.min(processed.end);
+    if deleted_until <= processed.start {
+        return Ok(());
+    }
+    let gaps = hub.gaps(partition, deleted_until).await?;
+    let correct = |loss: &mut Loss| {
+        if processed.start.0 < loss.until {
+            loss.withdraw_before(&gaps, deleted_until);
+        } else {
+            loss.assumed_from = None;
+        }
+        // The leader may be about to count them.
+        loss.until = loss.until.max(deleted_until.0);
+        0
+    };
+    store(cluster, Loss::of(reader, partition), correct).await
 }
 
 /// Stores that messages of one sender are gone from the range of the log in which they waited. That range started at `from`.
@@ -178,7 +267,7 @@ pub(crate) async fn assume(
         return Ok(false);
     }
     let gaps = cluster.hub().gaps(partition, missed.end).await?;
-    store(cluster, Loss::of(reader, partition), |loss| loss.add_range(&gaps, &missed, true))
+    store(cluster, Loss::of(reader, partition), |loss| loss.add_range(&gaps, &missed, &BTreeSet::new(), true))
         .await
         .map(|()| true)
 }
@@ -250,7 +339,7 @@ mod tests {
             last_ms: 2,
             ..Loss::default()
         };
-        loss.records = loss.add_range(&Gaps::default(), &(Offset(4)..Offset(9)), true);
+        loss.records = loss.add_range(&Gaps::default(), &(Offset(4)..Offset(9)), &BTreeSet::new(), true);
         loss.records += loss.add_of_sender("a", Offset(2), 1);
         let put = LOSSES.operation(&loss.key(), Condition::upsert(), Some(&loss));
         assert_eq!((put.name.as_str(), str::from_utf8(&put.value).unwrap()), samples::DOCUMENTS[0]);

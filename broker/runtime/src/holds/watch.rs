@@ -24,7 +24,8 @@ use crate::losses;
 use crate::readers::{ReaderId, ReaderKind};
 use crate::service::Service;
 
-const INTERVAL: Duration = Duration::from_secs(10);
+/// The margin allows for a round that starts late.
+const INTERVAL: Duration = losses::ASSUMED_AFTER.saturating_mul(2);
 /// How long a loss may take to be stored. The next round tries again.
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -169,7 +170,7 @@ fn remedy(reader: &ReaderId, has_waiting_senders: bool) -> String {
             "resume the endpoint or repair its destination, or discard them with `fleetline endpoint discard {name}`"
         ),
         ReaderKind::Function if has_waiting_senders => format!(
-            "large dead letters need them below feature level 6; raise the level, or resend or delete the dead letters that `fleetline dead-letter list function:{app}.{item}` shows"
+            "resend or delete the dead letters that `fleetline dead-letter list function:{app}.{item}` shows, or disable the function and discard the records with `fleetline functions move-checkpoint {app} {item} --to latest`"
         ),
         ReaderKind::Function => format!(
             "enable or repair the function, or disable it and discard them with `fleetline functions move-checkpoint {app} {item} --to latest`"

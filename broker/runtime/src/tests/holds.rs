@@ -1,19 +1,22 @@
 //! The holds of readers, their health issue, and their stored losses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use async_trait::async_trait;
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::{Hub, HubError};
-use fleetline_types::{Gaps, MemberId, Offset, TimestampMs};
+use fleetline_types::{Gaps, MemberId, Offset, Term, TimestampMs};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::*;
-use crate::cursor::Start;
+use crate::cursor::{Checkpoint, Start};
+use crate::follower::{Follower, Handler};
 use crate::holds::{HoldWatch, Holds, Pressure, Replica};
 use crate::losses::{self, LossReport};
+use crate::page::Page;
 use crate::readers::{Reader, ReaderId, ReaderKind, Readers};
 use crate::{Service, Services};
 
@@ -299,6 +302,73 @@ async fn records_that_a_reader_had_in_memory_are_no_loss() {
     world.declare(running(9));
     node.issues().await;
     assert_eq!(world.lost().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_that_a_reader_has_finished_ahead_are_no_loss() {
+    let world = World::new(vec![endpoint("db", Start::Earliest)]);
+    world.checkpoint("db", 1).await;
+    let node = world.start(1);
+    world.hub.trim(0, 5);
+    node.issues().await;
+    assert_eq!(world.lost().await, 4);
+    // The leader has counted record 3, but not record 6. Record 8 isn't deleted.
+    let finished = BTreeSet::from([3, 6, 8]);
+    for _ in 0..2 {
+        let missed = Offset(1)..Offset(7);
+        losses::record_except(&*world.hub.node(1), &db(), PARTITION, missed, &finished).await.unwrap();
+        assert_eq!(world.lost().await, 4);
+    }
+}
+
+/// Takes a minute for each page.
+struct SlowHandler;
+
+#[async_trait]
+impl Handler for SlowHandler {
+    async fn handle(&mut self, page: Page) -> Result<Offset, HubError> {
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        Ok(page.next)
+    }
+
+    fn reader(&self) -> Option<ReaderId> {
+        Some(db())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_never_meets_the_gap_has_no_loss() {
+    let world = World::new(vec![endpoint("db", Start::Earliest)]);
+    let (node, cluster) = (world.start(1), world.hub.node(1));
+    let store = Checkpoint::new(&*cluster, "db", PARTITION, Term(1));
+    let follower = Follower { start: Start::Earliest, ..Follower::new("test") };
+    tokio::spawn(follower.run(cluster, store, SlowHandler));
+    settle().await;
+    world.hub.trim(0, 4);
+    assert_eq!(node.issues().await, ["reader-lost-records endpoint:db"]);
+    assert_eq!(world.lost().await, 4);
+    assert!(node.issues().await.is_empty());
+    assert_eq!(world.lost().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_withdrawal_covers_only_the_processed_records() {
+    let world = World::new(vec![endpoint("db", Start::Earliest)]);
+    world.checkpoint("db", 0).await;
+    let (node, cluster, read_at) = (world.start(1), world.hub.node(1), Instant::now());
+    let withdraw =
+        |from, next| losses::withdraw(&*cluster, db, PARTITION, Offset(from)..Offset(next), read_at);
+    world.hub.trim(0, 5);
+    node.issues().await;
+    withdraw(0, 2).await;
+    assert_eq!(world.lost().await, 3);
+
+    // An operator moves the reader past the other lost records. The leader's count comes after the reader's report.
+    world.checkpoint("db", 6).await;
+    world.hub.trim(0, 8);
+    withdraw(6, 9).await;
+    node.issues().await;
+    assert_eq!(world.lost().await, 3);
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,6 +19,7 @@ use std::time::Duration;
 use fleetline_hub::memory_pool::Reservation;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{Output, Position};
+use fleetline_runtime::losses;
 use fleetline_runtime::open_calls::CallGate;
 use fleetline_runtime::retry::Retry;
 use fleetline_types::{Offset, PartitionId, Term, mutant};
@@ -27,13 +28,14 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::call_limits::Outlet;
 use crate::failure::Failure;
 use crate::failure_budget::{self, RETRY};
 use crate::outbox::Outbox;
 use crate::owner::{Outputs, Owner};
+use crate::owner_name::reader_id;
 use crate::parked::{Parking, Sorted, sender_of};
 use crate::progress::PartitionProgress;
 use crate::route_matching::SELECTION_OUTPUTS_MAX;
@@ -205,6 +207,8 @@ pub struct Courier {
     /// The outputs at or after `next` that are delivered or parked, because lanes advance at different speeds. A search
     /// reads them too.
     finished: Arc<Mutex<BTreeSet<Position>>>,
+    /// The last output of each record with several outputs, from `next` on, as far as steps have seen them.
+    last_outputs: BTreeSet<Position>,
     /// Follows the destination's speed, so that a step doesn't evaluate much more than it can deliver.
     outputs_max: usize,
     /// These shrink after a `Retry-After` and after an overdue batch, and double with each step that succeeds.
@@ -247,6 +251,7 @@ impl Courier {
             progress,
             next: Offset(0),
             finished: Arc::default(),
+            last_outputs: BTreeSet::new(),
             outputs_max: SELECTION_OUTPUTS_MAX,
             lanes_max: usize::MAX,
             batch_max: usize::MAX,
@@ -287,14 +292,27 @@ impl Courier {
         self.progress.advanced(next);
         let mut finished = self.finished.lock();
         *finished = finished.split_off(&Position::at(next.0));
+        self.last_outputs = self.last_outputs.split_off(&Position::at(next.0));
     }
 
-    /// Stores the loss of records that were deleted before the owner read them.
+    /// Stores the loss of records that were deleted before the owner read them. A record is no loss if its last output is
+    /// delivered or parked, which a faster lane or a witness can have done. So this waits for the running calls of these records.
     ///
     /// # Errors
     /// When the loss can't be stored. The owner must not pass the records then.
-    pub async fn record_loss(&self, missed: Range<Offset>) -> Result<(), HubError> {
-        self.parking.record_loss(missed).await
+    pub async fn record_loss(&mut self, missed: Range<Offset>) -> Result<(), HubError> {
+        if missed.is_empty() {
+            return Ok(());
+        }
+        self.end_search();
+        let outputs = Position::at(missed.start.0)..Position::at(missed.end.0);
+        let mut finished = self.parking.slow_calls.finish(outputs.clone()).await;
+        finished.extend(self.finished.lock().range(outputs));
+        // A record's only output has no fingerprint.
+        finished.retain(|output| output.fingerprint == 0 || self.last_outputs.contains(output));
+        let finished: BTreeSet<u64> = finished.iter().map(|output| output.offset).collect();
+        let reader = reader_id(self.parking.name());
+        losses::record_except(&*self.outbox.cluster, &reader, self.partition, missed, &finished).await
     }
 
     /// Reports a failure of the owner's own loop. The next delivery ends it.
@@ -389,7 +407,11 @@ impl Courier {
             waited_for => waited_for,
         };
         let Some(_pass) = pass else { return Ok(Wait::Pass(work.bytes)) };
-        self.attempt(outlet, work, isolates).await
+        let (first, read_at) = (self.next, Instant::now());
+        let wait = self.attempt(outlet, work, isolates).await;
+        let reader = || reader_id(self.parking.name());
+        losses::withdraw(&*self.outbox.cluster, reader, self.partition, first..self.next, read_at).await;
+        wait
     }
 
     /// Delivers outputs that the owner's position doesn't wait for, such as retained messages. No log keeps them for another
@@ -573,6 +595,11 @@ impl Courier {
             .lock()
             .extend(finished.map(Position::before).filter(|position| position.offset >= next.0));
         self.move_to(next);
+        if first_pending.is_some() {
+            let outputs = lanes.iter().flat_map(|lane| lane.outputs.iter());
+            let last = outputs.filter(|output| output.is_last && output.fingerprint != 0);
+            self.last_outputs.extend(last.map(Position::before));
+        }
         let count: usize = lanes.iter().map(|lane| lane.finished).sum();
         self.has_delivered |= count > 0;
         let wanted = if first_pending.is_some() { count } else { self.outputs_max };

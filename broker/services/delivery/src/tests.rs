@@ -10,6 +10,7 @@ mod full_partition;
 mod handover;
 mod isolation;
 mod lifecycle;
+mod losses;
 mod memory;
 mod monitoring;
 mod owners;

@@ -63,6 +63,9 @@ const CLOCK_DELAY_MS: u64 = 2_000;
 const STALL_MS: u64 = 10_000;
 /// How often the head is stored if only its offset changes.
 pub(crate) const SAVE_INTERVAL_MS: u64 = 60_000;
+/// With rules, the position is also stored after this many bytes, at most once in each `READ_INTERVAL`. The retention size could
+/// otherwise overtake the stored position, and the next monitor would count evaluated records as lost.
+const SAVE_BYTES: u64 = 1 << 20;
 /// The registry is read again after this time, because disabling a device has no event.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(600);
 /// The first rule for topics starts this much before the clock, because its monitor notices it with a delay.
@@ -127,6 +130,8 @@ pub(crate) struct Monitor {
     setting_version: u64,
     /// The first record that hasn't been evaluated.
     next: Offset,
+    /// The bytes that the rules have evaluated since the head was stored.
+    unsaved_bytes: u64,
     /// As in [`Head`].
     next_reading: Option<(String, u32)>,
     /// The version of the mutes that the evaluator has, and when the first of them ends.
@@ -223,6 +228,7 @@ impl Monitor {
             partition,
             home,
             next,
+            unsaved_bytes: 0,
             next_reading: stored.next_reading.clone().filter(|_| next.0 == stored.next),
             mutes: None,
             stored,
@@ -528,6 +534,8 @@ impl Monitor {
             || (timeline.has_heartbeat && timeline.now_ms() >= self.stored.timeline.now_ms() + HEARTBEAT_MS)
             || (self.next.0 != self.stored.next
                 && clock_ms.abs_diff(self.stored.saved_ms) >= SAVE_INTERVAL_MS)
+            || (self.unsaved_bytes >= SAVE_BYTES
+                && Duration::from_millis(clock_ms.abs_diff(self.stored.saved_ms)) >= READ_INTERVAL)
             || ((self.setting_version != self.stored.setting_version || self.stored.counts.is_empty())
                 && self.evaluator.rules().versions() != self.stored.rules)
     }
@@ -591,9 +599,9 @@ impl Monitor {
 
     async fn evaluate(&mut self, page: &Page) -> Result<(), AskError> {
         let has_rules = !self.evaluator.rules().is_empty();
+        let (reader, read_at) = (|| ReaderId::new(ReaderKind::AlarmRules, ""), Instant::now());
         if has_rules && page.skipped > 0 {
-            let reader = ReaderId::new(ReaderKind::AlarmRules, "");
-            losses::record(&*self.cluster, &reader, self.partition, page.asked..page.first).await?;
+            losses::record(&*self.cluster, &reader(), self.partition, page.asked..page.first).await?;
         }
         if self.partition.is_of_devices() {
             for sent in &self.device_messages(page, has_rules).await? {
@@ -609,6 +617,10 @@ impl Monitor {
             }
         }
         self.move_to(page.next);
+        if has_rules {
+            self.unsaved_bytes += page.batches.iter().map(|stored| stored.batch.len() as u64).sum::<u64>();
+            losses::withdraw(&*self.cluster, reader, self.partition, page.first..page.next, read_at).await;
+        }
         let read = page.batches.last().map(|batch| batch.enqueued);
         let since = self.behind.map_or_else(Instant::now, |(since, _)| since);
         self.behind = read.filter(|_| page.lag > 0).map(|read| (since, read));
@@ -712,7 +724,7 @@ impl Monitor {
             return Err(AskError::Refused(error));
         }
         self.version = replies.first().map_or(0, |reply| reply.number);
-        self.stored = head;
+        (self.stored, self.unsaved_bytes) = (head, 0);
         for change in events {
             metrics::counter!("fleetline_alarm_events_total", "type" => change.name()).increment(1);
         }

@@ -4,6 +4,7 @@
 //! waits for the same call instead.
 
 use std::collections::BTreeMap;
+use std::ops::RangeBounds;
 
 use fleetline_routes::{Output, Position};
 use futures::FutureExt;
@@ -84,12 +85,12 @@ impl SlowCalls {
             && self.by_output.lock().remove(&Position::before(output)).is_some()
     }
 
-    /// Waits for the running calls, and returns the outputs whose success nobody has taken.
-    pub(crate) async fn finish(&self) -> Vec<Position> {
+    /// Waits for the running calls of these outputs, and returns the outputs whose success nobody has taken.
+    pub(crate) async fn finish(&self, outputs: impl RangeBounds<Position>) -> Vec<Position> {
         let calls: Vec<_> = self
             .by_output
             .lock()
-            .iter()
+            .range(outputs)
             .map(|(position, (_, call))| (*position, call.outcome.clone()))
             .collect();
         let mut delivered = Vec::new();

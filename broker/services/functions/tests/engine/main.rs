@@ -14,6 +14,7 @@ mod groups;
 mod http;
 mod instances;
 mod lag;
+mod losses;
 mod named_streams;
 mod node_log;
 mod outages;

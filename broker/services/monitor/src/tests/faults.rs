@@ -98,6 +98,25 @@ async fn records_that_retention_has_deleted_are_an_outage() {
     assert_eq!(losses, [("alarm-rules".to_owned(), 1)].into());
 }
 
+#[tokio::test(start_paused = true)]
+async fn large_records_that_the_rules_have_evaluated_are_no_loss_after_a_crash() {
+    let mut world = World::new(1, 1);
+    world.create("camera", &json!({}));
+    world.set_rules(json!({ "hot": { "when": "$body.temp > 80" } })).await;
+    pass(5).await;
+    // Compression must not make the padding much smaller.
+    let padding: Vec<u64> = (0..10_000_u64).map(|at| at.wrapping_mul(0x9e37_79b9_7f4a_7c15)).collect();
+    for _ in 0..20 {
+        world.send("camera", &json!({ "temp": 20, "padding": padding }));
+    }
+    pass(10).await;
+    world.kill(1);
+    world.hub.trim(0, 10);
+    world.start(1);
+    pass(10).await;
+    assert!(fleetline_runtime::losses::unacknowledged(world.node(1)).await.unwrap().is_empty());
+}
+
 /// The entry that raises the alarm times out, and arrives after the monitor has raised the alarm again.
 async fn events_after_a_late_entry(drops_guards: bool) -> usize {
     let world = silent_world(1).await;

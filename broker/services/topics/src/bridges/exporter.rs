@@ -4,6 +4,7 @@
 //! reads the log, and gives the task one [`Job`] at a time.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,8 +132,8 @@ impl Owner for BridgeOwner {
 
 /// A request from a connection to an exporter.
 pub(super) enum Job {
-    /// Make one attempt at the exports of the page that begins at `first`. The log has lost `skipped` records before it.
-    Page { first: Offset, skipped: u64, exports: Outputs },
+    /// Make one attempt at the exports of a page. It begins at the end of `missed`, whose records the log has lost.
+    Page { missed: Range<Offset>, exports: Outputs },
     /// Deliver or park messages that don't come from the log. This ends a wait.
     Apart(Vec<Output>),
 }
@@ -194,15 +195,12 @@ impl Exporter {
 
     async fn execute(&mut self, job: Job, turn: Turn, retry: &mut Retry) -> Wait {
         match job {
-            Job::Page { first, skipped, exports } => {
-                let missed = Offset(first.0.saturating_sub(skipped))..first;
-                while skipped > 0
-                    && let Err(error) = self.courier.record_loss(missed.clone()).await
-                {
+            Job::Page { missed, exports } => {
+                while let Err(error) = self.courier.record_loss(missed.clone()).await {
                     self.courier.report(&error.into());
                     retry.wait().await;
                 }
-                self.courier.move_to(first);
+                self.courier.move_to(missed.end);
                 match self.courier.deliver(&self.outlet, exports, turn).await {
                     Ok(wait) => {
                         retry.reset();

@@ -20,7 +20,7 @@ use fleetline_settings::definitions::mqtt_bridges::{MQTT_BRIDGES, MqttBridge};
 use fleetline_topics::Message;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use self::in_flight::{InFlight, Ticket};
 use self::resync::{Resync, Stage};
@@ -48,10 +48,42 @@ use crate::wire::PublishHeader;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often a cursor that has moved is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the exporters get to finish their jobs after a connection has ended. A job may need the next connection.
+const LAST_JOBS_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often a connected bridge updates its health. A connection that ends before the first update doesn't end an outage.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
 
 type Read = (usize, Result<Page, HubError>);
+
+/// Whether cursors may be saved. An outdated setting may lack a filter, whose messages the changed bridge reads from the saved cursors.
+async fn is_current(context: &BridgeContext, name: &str, setting: &MqttBridge) -> bool {
+    let devices = &*context.documents.devices;
+    devices.try_leased_settings().await.is_some()
+        && devices.settings().get(&MQTT_BRIDGES).get(name) == Some(setting)
+}
+
+/// Saves the cursors after a connection. Otherwise, a restart would repeat the last exports, or count them as lost.
+async fn save_last_positions(
+    context: &BridgeContext,
+    name: &str,
+    setting: &MqttBridge,
+    exports: &mut Exports,
+) {
+    let deadline = Instant::now() + LAST_JOBS_TIMEOUT;
+    while exports.feeds.iter().any(|feed| feed.state == State::Working)
+        && let Ok(Some((at, event))) = timeout_at(deadline, exports.events.recv()).await
+    {
+        exports.feeds[at].on_event(&event);
+    }
+    for feed in &mut exports.feeds {
+        if !feed.cursor.is_saved()
+            && is_current(context, name, setting).await
+            && let Err(error) = feed.save().await
+        {
+            tracing::debug!(bridge = %name, %error, "the next connection saves a cursor of the bridge");
+        }
+    }
+}
 
 /// A bridge with a connection.
 pub(super) struct Bridge<'a> {
@@ -115,15 +147,20 @@ impl<'a> Bridge<'a> {
         self.in_flight.unanswered().next().is_some()
     }
 
-    /// Closes the connection, and tells the exporters what it has left unanswered.
-    pub(super) fn end(self, error: &BridgeError) -> Exports {
-        let Bridge { mut exports, in_flight, resync, .. } = self;
+    /// Closes the connection, and tells the exporters what it has left unanswered. If the remote broker has failed, this also saves the
+    /// cursors, because nothing saves them during an outage.
+    pub(super) async fn end(self, error: &BridgeError) -> Exports {
+        let Bridge { context, name, setting, mut exports, in_flight, resync, remote, reads, .. } = self;
+        drop((remote, reads));
         exports.is_in_sync =
             resync.is_complete() && in_flight.unanswered().any(|(ticket, _)| ticket.export.is_late);
         if resync.stage == Stage::Copies {
             exports.leftover_copies = resync.copies.with_known_values();
         }
         in_flight.end(&error.to_string());
+        if matches!(error, BridgeError::RemoteConnection(_)) {
+            save_last_positions(context, name, setting, &mut exports).await;
+        }
         exports
     }
 
@@ -336,11 +373,8 @@ impl<'a> Bridge<'a> {
                 || feed.has_outdated_summary
                 || feed.cursor.is_due(SAVE_INTERVAL)
         };
-        // An outdated setting may lack a filter. The changed bridge reads its messages again, from the saved cursors.
-        let devices = &*self.context.documents.devices;
-        let may_save = self.exports.feeds.iter().any(is_due)
-            && devices.try_leased_settings().await.is_some()
-            && devices.settings().get(&MQTT_BRIDGES).get(self.name) == Some(self.setting);
+        let may_save =
+            self.exports.feeds.iter().any(is_due) && is_current(self.context, self.name, self.setting).await;
         for (at, feed) in self.exports.feeds.iter_mut().enumerate() {
             if may_save && is_due(feed) {
                 if has_sent_retained {
@@ -372,10 +406,12 @@ impl<'a> Bridge<'a> {
     /// Gives a page's exports to the exporter.
     async fn on_page(&mut self, at: usize, page: Page) -> Result<(), HubError> {
         let bytes = bytes_of(&page);
-        let Page { partition, first, mut next, end, gaps, skipped, mut lag, batches, .. } = page;
+        let Page { partition, asked, first, mut next, end, gaps, skipped, mut lag, batches } = page;
         let feed = &mut self.exports.feeds[at];
         feed.crossings.on_page(first, end);
-        feed.cursor.set_save_limit(feed.crossings.save_limit());
+        // The exporter has yet to store the loss.
+        let loss_limit = (skipped > 0).then_some(asked);
+        feed.cursor.set_save_limit(feed.crossings.save_limit().into_iter().chain(loss_limit).min());
         (feed.cursor.next, feed.page_end, feed.has_read) = (first, next, true);
         if skipped > 0 {
             feed.first = feed.first.max(first);
@@ -423,7 +459,7 @@ impl<'a> Bridge<'a> {
             }
         }
         let exports = Outputs { outputs, next, lag, bytes };
-        self.exports.feeds[at].submit(Job::Page { first, skipped, exports });
+        self.exports.feeds[at].submit(Job::Page { missed: asked..first, exports });
         Ok(())
     }
 

@@ -176,7 +176,7 @@ async fn keep_connected(context: &BridgeContext, name: &str, plan: &Plan, start:
         let started = Instant::now();
         let Err(error) = bridge.run().await;
         let has_unacknowledged = bridge.has_unacknowledged();
-        exports = bridge.end(&error);
+        exports = bridge.end(&error).await;
         running.connected.set(0.0);
         context.outages.down.failed(name, &error);
         if started.elapsed() >= STABLE_CONNECTION_AGE {

@@ -303,7 +303,7 @@ impl World {
             never = serving => match never {},
             () = sleep(time) => None,
         };
-        (bridge.end(error.as_ref().unwrap_or(&BridgeError::Replaced)), error)
+        (bridge.end(error.as_ref().unwrap_or(&BridgeError::Replaced)).await, error)
     }
 
     async fn assert_both_retain(&self, expected: &[(&str, &str)]) {

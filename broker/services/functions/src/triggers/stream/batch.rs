@@ -1,6 +1,6 @@
 //! Reading a partition, and cutting it into batches of records that the function wants.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,6 +20,8 @@ pub(crate) struct RecordBatch {
     pub(crate) records: Vec<StreamRecord>,
     /// The first offset after these records and after any unwanted records that follow them.
     pub(crate) next: u64,
+    /// When the first record was read, at the earliest.
+    pub(crate) read_at: Instant,
 }
 
 /// The result of reading.
@@ -38,6 +40,8 @@ pub(crate) struct Cursor {
     position: u64,
     /// Wanted records that were read and not given out yet.
     ready: VecDeque<StreamRecord>,
+    /// When `ready` last began to fill.
+    read_at: Instant,
     /// The last checkpoint that skipping has led to.
     skipped_from: u64,
     /// When that was.
@@ -50,7 +54,15 @@ impl Cursor {
     pub(crate) fn new(partition: PartitionId, position: u64) -> Cursor {
         let ready = VecDeque::new();
         let skipped_at = Instant::now();
-        Cursor { partition, position, ready, skipped_from: position, skipped_at, shown: None }
+        Cursor {
+            partition,
+            position,
+            ready,
+            read_at: skipped_at,
+            skipped_from: position,
+            skipped_at,
+            shown: None,
+        }
     }
 
     /// Call this only when all batches that were given out are processed.
@@ -60,8 +72,14 @@ impl Cursor {
         shown.store(next, Ordering::Relaxed);
     }
 
-    /// Collects a batch of at most `most` records; waits for the first.
-    pub(crate) async fn fill(&mut self, function: &StreamFunction, most: usize, stop: &mut Stop) -> Filled {
+    /// Collects a batch of at most `most` records; waits for the first. The `finished` records ran ahead, and are no loss.
+    pub(crate) async fn fill(
+        &mut self,
+        function: &StreamFunction,
+        most: usize,
+        finished: &BTreeSet<u64>,
+        stop: &mut Stop,
+    ) -> Filled {
         let host = &function.app.host;
         let least = if function.trigger.many { host.event_batch_min.min(most) } else { 1 };
         let mut retry = function.core.retry();
@@ -100,7 +118,7 @@ impl Cursor {
                 read = reading => read,
                 () = stop.stopped() => return Filled::Stopped,
             };
-            match async { self.take(function, read?).await }.await {
+            match async { self.take(function, read?, finished).await }.await {
                 Ok(()) => {
                     retry.reset();
                     function.report_progress(self.partition.0);
@@ -145,12 +163,20 @@ impl Cursor {
         // Unwanted records between two wanted records belong to the earlier batch.
         let next = self.ready.front().map_or(self.position, |record| record.offset);
         (self.skipped_from, self.skipped_at) = (next, Instant::now());
-        RecordBatch { records, next }
+        RecordBatch { records, next, read_at: self.read_at }
     }
 
-    async fn take(&mut self, function: &StreamFunction, page: Page) -> Result<(), HubError> {
+    async fn take(
+        &mut self,
+        function: &StreamFunction,
+        page: Page,
+        finished: &BTreeSet<u64>,
+    ) -> Result<(), HubError> {
+        if self.ready.is_empty() {
+            self.read_at = Instant::now();
+        }
         if page.skipped > 0 {
-            function.report_gap(self.partition, Offset(self.position)..page.first).await?;
+            function.report_gap(self.partition, Offset(self.position)..page.first, finished).await?;
             self.position = page.first.0;
         }
         let next = page.next.0;

@@ -262,7 +262,8 @@ impl Run {
 
     async fn process_next(&self, cursor: &mut Cursor, progress: &mut Progress) -> Result<(), Ended> {
         let mut stop = self.stop.clone();
-        let filling = cursor.fill(&self.function, progress.size.get(), &mut stop);
+        let finished = progress.ahead.finished();
+        let filling = cursor.fill(&self.function, progress.size.get(), &finished, &mut stop);
         match self.resend_during(filling, &mut progress.state, &mut progress.resent).await? {
             Filled::Stopped => Err(Ended::Released),
             Filled::Skipped(next) => {

@@ -2,6 +2,7 @@
 //!
 //! A trigger has parts that fail independently: its stream, its consumer group, and each partition.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::Range;
 
@@ -11,6 +12,7 @@ use fleetline_runtime::readers::{ReaderId, ReaderKind};
 use fleetline_types::cause::Cause;
 use fleetline_types::{Offset, PartitionId};
 use fleetline_worker::LogLevel;
+use tokio::time::Instant;
 
 use super::StreamFunction;
 
@@ -41,19 +43,38 @@ impl StreamFunction {
     }
 
     /// Stores the loss of records that the function will never get. Its checkpoint must not pass them before that.
+    /// The `finished` records ran ahead, and are no loss.
     pub(super) async fn report_gap(
         &self,
         partition: PartitionId,
         missed: Range<Offset>,
+        finished: &BTreeSet<u64>,
     ) -> Result<(), HubError> {
-        let records = missed.end.0 - missed.start.0;
-        let reader = ReaderId::new(ReaderKind::Function, &self.origin());
-        losses::record(&*self.core.cluster, &reader, partition, missed).await?;
-        self.report_error(&format!(
-            "{records} records of partition {} were deleted or lost before the function processed them",
-            partition.index()
-        ));
+        let records =
+            missed.end.0 - missed.start.0 - finished.range(missed.start.0..missed.end.0).count() as u64;
+        losses::record_except(&*self.core.cluster, &self.reader_id(), partition, missed, finished).await?;
+        if records > 0 {
+            self.report_error(&format!(
+                "{records} records of partition {} were deleted or lost before the function processed them",
+                partition.index()
+            ));
+        }
         Ok(())
+    }
+
+    /// Keeps processed records out of the stored loss, because they may have been deleted since `read_at`.
+    pub(super) async fn report_processed(
+        &self,
+        partition: PartitionId,
+        offsets: Range<u64>,
+        read_at: Instant,
+    ) {
+        let processed = Offset(offsets.start)..Offset(offsets.end);
+        losses::withdraw(&*self.core.cluster, || self.reader_id(), partition, processed, read_at).await;
+    }
+
+    fn reader_id(&self) -> ReaderId {
+        ReaderId::new(ReaderKind::Function, &self.origin())
     }
 
     fn report_error(&self, reason: &str) {

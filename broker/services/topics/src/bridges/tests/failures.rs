@@ -320,3 +320,31 @@ async fn a_deletion_outlasts_retention_while_all_exports_are_refused() {
     world.run().await;
     world.assert_both_retain(&[]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_last_exports_before_an_outage_are_no_loss_after_a_restart() {
+    let mut world = World::new().await;
+    world.configure(&["#"], &[]).await;
+    world.connect().await;
+    // The connection ends within the interval of the cursor's saves.
+    let (topics, exports) = (world.topics.clone(), world.open_exports().await);
+    let publishing = async {
+        for payload in ["1", "2", "end"] {
+            sleep(Duration::from_millis(10)).await;
+            let message =
+                Outgoing { topic: "meter", qos: 1, payload: payload.as_bytes(), ..Outgoing::default() };
+            topics.publish("", &message).await.unwrap();
+        }
+    };
+    world.remote.fault = Some(("end", Fault::Close));
+    let ((exports, error), ()) = tokio::join!(world.run_connection(exports, CONNECTION_TIME), publishing);
+    assert!(error.is_some());
+    drop(exports);
+
+    world.remote.fault = None;
+    world.publish("meter", "3", false).await;
+    world.trim(3).await;
+    assert_eq!(world.connect().await, ["1", "2", "3"]);
+    let lost = losses::unacknowledged(&*world.context.documents.devices).await.unwrap();
+    assert_eq!(Vec::from_iter(lost), [("bridge:cloud".to_owned(), 1)]);
+}

@@ -5,6 +5,7 @@ use fleetline_hub::cluster::Cluster;
 use fleetline_hub::named_streams::{self, StreamRetention};
 use fleetline_runtime::cursor::{Checkpoint, CursorStore};
 use fleetline_runtime::leader::leader_of;
+use fleetline_runtime::{Codec, Table};
 use fleetline_types::{Offset, PartitionId};
 use serde_json::{Value as Json, json};
 
@@ -203,6 +204,26 @@ async fn a_disabled_workflow_holds_its_records_and_reports_those_that_are_delete
     world.enable("w", true, None).await;
     pass(5).await;
     assert_eq!((world.emitted(), world.status("w").await.missed), (vec!["2".to_owned(), "3".to_owned()], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_that_wait_in_memory_take_back_the_loss_that_the_leader_has_assumed() {
+    let world = World::with(&[]).await;
+    connect(&world, "*").await;
+    let partition = create_orders(&world).await;
+    world.deploy(&[("w", receiver(|trigger| limited(trigger, 1, 0)))]).await;
+    pass(1).await;
+    ["1", "2", "3", "4"].into_iter().for_each(|body| order(&world, partition, body));
+    pass(2).await;
+    world.hub.trim(partition.0, 3);
+    let reader = format!("workflow:{APP}/w");
+    let assumed =
+        json!({"reader": reader, "partition": partition.0, "records": 2, "until": 3, "assumedFrom": 1});
+    let (losses, key) = (Table::new("losses/", Codec::TEXT), format!("{}/{reader}", partition.0));
+    losses.upsert(&*world.hub.node(1), PartitionId(0), &key, &assumed.to_string()).await.unwrap();
+    assert_eq!(world.status("w").await.missed, 2);
+    pass(120).await;
+    assert_eq!((world.emitted().len(), world.status("w").await.missed), (4, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,7 +24,7 @@ use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{PartitionId, Term, TimestampMs};
 use fleetline_workflow::Trigger;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::records::Event;
 use crate::apps::{APP_SETTING_PREFIX, Source};
@@ -205,14 +205,14 @@ impl Reader<'_> {
         let first = FirstRecord::At(TimestampMs(start.first_ms()));
         let checkpoint = Checkpoint::new(cluster, &self.subscription.group(), self.partition, term);
         let mut cursor = Cursor::open(cluster, checkpoint, first).await?;
-        let hub = cluster.hub();
+        let (hub, reader) = (cluster.hub(), || ReaderId::new(ReaderKind::Workflow, workflow));
         loop {
             self.progress.lock().position = Some(cursor.next);
             self.enabled().await;
             let page = Page::read(&*hub, self.partition, cursor.next, READ_BYTES, READ_WAIT).await?;
+            let read_at = Instant::now();
             if page.skipped > 0 {
-                let reader = ReaderId::new(ReaderKind::Workflow, workflow);
-                losses::record(cluster, &reader, self.partition, page.asked..page.first).await?;
+                losses::record(cluster, &reader(), self.partition, page.asked..page.first).await?;
             }
             let stream = &self.subscription.stream;
             let events: Vec<Event> =
@@ -233,6 +233,8 @@ impl Reader<'_> {
                     retry.wait().await;
                     self.enabled().await;
                 }
+                losses::withdraw(cluster, reader, self.partition, cursor.next..cursor.next.plus(1), read_at)
+                    .await;
             }
             cursor.next = page.next;
             if !cursor.is_saved() {

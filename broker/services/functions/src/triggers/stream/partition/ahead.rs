@@ -9,7 +9,7 @@
 //! A result is discarded, and its record runs again, in two cases. An earlier record of its sender has succeeded after it, so the
 //! sender's last value would be outdated. Or the function's keyed state has changed since the invocation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use fleetline_bindings::placement::Outside;
@@ -64,6 +64,14 @@ struct StoredResult {
 impl Ahead {
     pub(super) fn contains(&self, offset: u64) -> bool {
         self.0.contains_key(&offset)
+    }
+
+    /// The records whose results have no outputs left to deliver. The other results are lost if their records are deleted.
+    pub(super) fn finished(&self) -> BTreeSet<u64> {
+        let is_empty = |Checked { own, outside, writes, state, .. }: &Checked| {
+            own.is_empty() && outside.is_empty() && writes.is_empty() && state.is_empty()
+        };
+        self.0.iter().filter(|(_, held)| is_empty(&held.checked)).map(|(offset, _)| *offset).collect()
     }
 
     pub(super) fn insert(

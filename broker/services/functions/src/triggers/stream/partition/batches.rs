@@ -59,7 +59,9 @@ impl Run {
             let storing = self.store_in_order(progress.position, finished);
             let (obstacle, position) =
                 join(self.invoke_in_order(&mut remaining, progress, results), storing).await;
-            progress.position = position?;
+            let processed = progress.position..position?;
+            progress.position = processed.end;
+            self.function.report_processed(self.partition, processed, batch.read_at).await;
             if let Some(obstacle) = obstacle? {
                 remaining.resolved = Box::pin(self.resolve(obstacle, &mut remaining, progress)).await?;
             }
