@@ -145,15 +145,23 @@ impl ParkedMessages {
         self.0.senders_with_deletions().await
     }
 
-    /// Stores dead letters for an owner that delivers by itself. Returns false, and stores nothing, if the budget is full.
+    /// Whether the budget has room for a further dead letter.
+    pub fn has_room(&self) -> bool {
+        self.0.update_budget();
+        self.0.index.lock().has_room_for_dead()
+    }
+
+    /// Whether the budget has room, or each of these outputs is stored already.
+    pub fn has_room_for(&self, outputs: &[Output]) -> bool {
+        self.0.has_room_for(outputs)
+    }
+
+    /// Stores dead letters for an owner that delivers by itself. That owner must keep to the budget.
     ///
     /// # Errors
     /// When the partition doesn't store them. Repeating the call is harmless.
-    pub async fn try_add_dead_letters(&self, outputs: &[Output], reason: &str) -> Result<bool, HubError> {
-        if !self.0.has_room_for(outputs) {
-            return Ok(false);
-        }
-        self.0.park_all(outputs, reason).await.map(|()| true)
+    pub async fn add_dead_letters(&self, outputs: &[Output], reason: &str) -> Result<(), HubError> {
+        self.0.park_all(outputs, reason).await
     }
 
     /// The results of `select` for all stored outputs. It also gets the offset of the output's record, which a restore can change.

@@ -7,10 +7,12 @@ use fleetline_devices::after_restore::documents::{AfterRestore, DocumentKind};
 use crate::bindings::keyed_state::STATE;
 use crate::deploy::group_reservations::RESERVATIONS;
 use crate::storage::CHUNKS;
+use crate::triggers::stream::backlogs::{self, BACKLOGS};
 use crate::triggers::timer::TIMERS;
 
 /// All kinds of documents that this crate writes.
 pub const DOCUMENTS: &[DocumentKind] = &[
+    BACKLOGS.after_restore(AfterRestore::Rewrite(backlogs::after_restore)),
     CHUNKS.after_restore(AfterRestore::Keep),
     // A reservation that doesn't match the restored apps can only give a new function a private group.
     RESERVATIONS.after_restore(AfterRestore::Keep),

@@ -257,7 +257,7 @@ impl Parking {
     }
 
     /// If a full budget has room again, the waiting senders continue at once.
-    fn update_budget(&self) {
+    pub(crate) fn update_budget(&self) {
         let budget = budget(&*self.cluster, self.progress.partition);
         let mut index = self.index.lock();
         index.budget = budget;

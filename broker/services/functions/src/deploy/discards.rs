@@ -15,6 +15,7 @@ use crate::external::connection::Settings;
 use crate::ids::dead_letter_owner;
 use crate::storage::function_metadata::StoredApp;
 use crate::storage::manifest::Manifest;
+use crate::triggers::stream::backlogs::waiting_records;
 use crate::triggers::stream::{FunctionReaders, GroupNames};
 
 /// A function that may have checkpoints.
@@ -127,12 +128,19 @@ impl Deployer {
         let mut measurements = Vec::new();
         for reader in Reader::all(&self.core, app, &before, &manifest.settings) {
             let keeps_backlog = next.iter().any(|next| reader.is_continued_by(next, manifest));
+            // The records of waiting senders don't follow a rename.
+            let keeps_senders = next
+                .iter()
+                .any(|next| reader.function == next.function && reader.is_continued_by(next, manifest));
             let keeps_letters = next.iter().any(|next| reader.leaves_letters_to(next));
             measurements.push(async move {
                 let name = format!("{app}/{}", reader.function);
                 let mut amount = Amount::default();
                 if !keeps_backlog {
                     amount += backlog_of(hub, positions, &name, |id| id.number_of_topics().is_none()).await;
+                }
+                if !keeps_senders {
+                    amount += waiting_records(&self.core, app, &reader.function).await;
                 }
                 if counts_letters && !keeps_letters {
                     amount += self.core.dead_letters.parked(&dead_letter_owner(app, &reader.function)).await;

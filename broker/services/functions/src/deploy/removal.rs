@@ -44,6 +44,7 @@ use crate::rpc::{PeerAnswer, PeerCall};
 use crate::status::ask_all;
 use crate::storage::app_store::AppStore;
 use crate::storage::manifest::{self, Manifest};
+use crate::triggers::stream::backlogs::BACKLOGS;
 use crate::triggers::stream::{group_of, is_group_of_app, private_prefix};
 use crate::triggers::timer::{self, TIMERS};
 
@@ -105,6 +106,7 @@ impl Remover {
         self.until_run(app, "").await;
         let groups = self.forget_groups(app, &|group: &str| is_group_of_app(app, group)).await;
         let state = self.forget_documents(STATE, app, None).await;
+        let state = state.and(self.forget_documents(BACKLOGS, app, None).await);
         let timers = self.forget_documents(TIMERS, app, None).await;
         let letters = self.forget_dead_letters(app).await;
         let instances = if has_instances { self.forget_instances(app).await } else { Ok(()) };
@@ -185,6 +187,7 @@ impl Remover {
         let is_own = |group: &str| group == plain || group.starts_with(&private);
         let groups = self.forget_groups(app, &is_own).await;
         let state = self.forget_documents(STATE, app, Some(function)).await;
+        let state = state.and(self.forget_documents(BACKLOGS, app, Some(function)).await);
         groups.and(timer.and(state).map_err(FunctionsError::Hub))
     }
 

@@ -14,12 +14,14 @@
 //! 1. A partition's batches are processed in order. The next batch starts once the previous batch's changes are stored.
 //! 2. A batch's changes to its own partition are in the entry that stores its checkpoint, so they are applied exactly
 //!    once (P15). A fenced run changes nothing.
-//! 3. The checkpoint passes a record only if its function succeeded, or if it is stored as a dead letter.
+//! 3. The checkpoint passes a record only if its function succeeded, if it is stored as a dead letter, or if it is in its
+//!    sender's backlog (`partition/deferred.rs`).
 //! 4. A record becomes a dead letter only if the function succeeds with other records. Otherwise the partition waits.
 //!
 //! A function on a named stream has no device in its partition. Its checkpoint's entry holds only its state, and all
 //! outputs are delivered before that entry, at least once.
 
+pub(crate) mod backlogs;
 mod batch;
 mod batch_size;
 mod checkpoint;
@@ -138,6 +140,11 @@ impl StreamFunction {
             return format!("#{}", record.offset).into();
         }
         record.view.device.clone()
+    }
+
+    /// The key of the document with its waiting senders, in each partition.
+    fn backlogs_key(&self) -> String {
+        backlogs::key(&self.app, &self.spec.name, &self.names)
     }
 
     /// The partitions that the function reads.

@@ -15,10 +15,10 @@ const GROUP: &str = "$fn-app-f";
 const CALL: Duration = Duration::from_millis(300);
 
 /// A linear congruential generator.
-struct Random(u64);
+pub struct Random(pub u64);
 
 impl Random {
-    fn within(&mut self, range: Range<u64>) -> u64 {
+    pub fn within(&mut self, range: Range<u64>) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         range.start + (self.0 >> 33) % (range.end - range.start)
     }

@@ -9,6 +9,7 @@ mod external;
 mod fakes;
 mod flapping;
 mod former_rules;
+mod full_budget;
 mod generations;
 mod groups;
 mod http;

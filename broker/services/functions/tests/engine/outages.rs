@@ -321,7 +321,7 @@ async fn a_restart_repeats_no_witness() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_function_waits_while_its_dead_letters_are_full_and_a_resend_makes_room() {
+async fn a_sender_waits_while_the_dead_letters_are_full_and_a_resend_makes_room() {
     let (is_broken, seen) = switch();
     let site = Site::new((1, 1), NEVER, move |body| {
         (body.starts_with('a') && seen.load(Ordering::SeqCst)).then(|| throws("an unknown format"))

@@ -265,7 +265,7 @@ async fn commands_that_fill_the_budget_are_reported_and_end_with_their_lifetime_
         hub.deploy("many").await;
         world.until(|| hub.has_passed(end)).await;
         // The budget has room for at most ten commands.
-        while hub.has_passed(end) {
+        while world.documents("fn/w/").is_empty() {
             end = hub.send(0..1);
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
@@ -284,7 +284,7 @@ async fn commands_that_fill_the_budget_are_reported_and_end_with_their_lifetime_
         }
         world.until(|| hub.has_passed(end)).await;
         hub.until_no_letters().await;
-        let counted = format!("fleetline_command_outcomes_total{{outcome=\"{outcome}\"}} {}", waiting + 1);
+        let counted = format!("fleetline_command_outcomes_total{{outcome=\"{outcome}\"}} {waiting}");
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(recorder.handle().render().contains(&counted), "{counted}");
         assert!(issue().is_none());

@@ -3,6 +3,8 @@
 //! A checkpoint moves back by being deleted and stored again. A failure between those steps must not make the function start as a
 //! new one, because `fromEnd` would skip its backlog. So each checkpoint is first copied to a group that has no members.
 //!
+//! A move ends the backlogs of waiting senders. Their records run again if the new checkpoint precedes them.
+//!
 //! Invariant: a copy counts only in a partition without a checkpoint, and is deleted only in a partition that has one.
 //!
 //! Not here: waiting until the function has stopped (`http/checkpoints.rs`).
@@ -12,13 +14,14 @@ use fleetline_hub::devices::hub::answered;
 use fleetline_hub::named_streams::Source;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::consumer_groups::{ChangeError, ConsumerGroups};
-use fleetline_runtime::discards::{Discards, backlog};
+use fleetline_runtime::discards::{Amount, Discards, backlog, measure};
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::readers::Reader;
 use fleetline_types::{Offset, PartitionId};
 use serde_json::Value as Json;
 
 use super::StreamFunction;
+use super::backlogs::BACKLOGS;
 use super::consumer_group::NO_MEMBER;
 
 /// The epoch of a copy's claim.
@@ -34,7 +37,19 @@ impl StreamFunction {
         groups.push(self.group_of_copies());
         let reader = Reader { groups, ..Reader::new(self.origin(), self.start()) };
         let find = |_| std::future::ready(Ok(Some(reader.clone())));
-        let amount = backlog(&*self.core.hub, partitions, target, find).await;
+        let mut amount = backlog(&*self.core.hub, partitions.clone(), target, find).await;
+        let key = self.backlogs_key();
+        let key = key.as_str();
+        let deferred = move |partition| async move {
+            let stored = BACKLOGS.get(&*self.core.devices, partition, key).await.map_err(hub_error)?;
+            let Some(backlogs) = stored.value else { return Ok(Amount::default()) };
+            let waiting = match self.core.hub.resolve(partition, target).await {
+                Err(HubError::OffsetGone { .. } | HubError::OffsetBeyondEnd { .. }) => 0,
+                offset => backlogs.records_before(offset?.0),
+            };
+            Ok(Amount { waiting, ..Amount::default() })
+        };
+        amount += measure(partitions, deferred).await;
         Discards::of(format_args!("the function {}", self.origin()), &amount)
     }
 
@@ -67,7 +82,11 @@ impl StreamFunction {
                 self.discard_copy(partition, group).await;
             }
         }
-        outcome
+        let moved = outcome?;
+        for partition in groups.read_reset(request)?.0 {
+            BACKLOGS.delete(&*self.core.devices, partition, &self.backlogs_key()).await.map_err(hub_error)?;
+        }
+        Ok(moved)
     }
 
     /// The checkpoint that the partition had before an interrupted move.

@@ -131,6 +131,6 @@ impl Owner<'_> {
 }
 
 /// The changes of a bulk that were rejected individually, by their position. They don't block the other changes.
-fn errors(reply: DeviceReply) -> Vec<(usize, ErrorReply)> {
+pub(super) fn errors(reply: DeviceReply) -> Vec<(usize, ErrorReply)> {
     reply.replies.into_iter().enumerate().filter_map(|(at, reply)| Some((at, reply.error?))).collect()
 }

@@ -7,12 +7,16 @@
 //!
 //! Invariant: a dead letter is stored before the checkpoint passes its record, and is deleted after its outputs are delivered.
 //!
+//! A failed record needs room in the budget. The dead letters of a successful invocation are stored even without room, and the run then
+//! stops their cause (`partition/deferred.rs`).
+//!
 //! Not here: the commands and the budget (`broker/services/delivery`).
 
 mod output;
 mod overflow;
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -26,10 +30,12 @@ use fleetline_runtime::retry::Retry;
 use fleetline_types::{Offset, PartitionId, Term, TimestampMs, partition_of_key};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 pub(super) use self::output::target;
 use self::overflow::Overflow;
+use super::backlogs::{LetterId, SenderId, sender_id};
 use super::{Stop, StreamFunction};
 use crate::app::App;
 use crate::bindings::hub_outputs::{HubOutputs, Rejected};
@@ -45,18 +51,21 @@ pub(super) struct Resent {
 
 /// See the module's header.
 pub(super) struct DeadLetters {
-    app: Arc<App>,
-    function: String,
+    function: Arc<StreamFunction>,
     log: Arc<Log>,
     parked: ParkedMessages,
     retry: Retry,
+    /// The stored dead letters have been read, so the use of the budget is known.
+    is_loaded: Arc<AtomicBool>,
+    /// See [`DeadLetters::take_rejections`].
+    rejections: Mutex<BTreeMap<Option<SenderId>, LetterId>>,
     pub(super) overflow: Arc<Overflow>,
 }
 
 impl DeadLetters {
     /// Also returns the resent records, and the task that produces them. That task never ends.
     pub(super) fn open(
-        function: &StreamFunction,
+        function: &Arc<StreamFunction>,
         partition: PartitionId,
         epoch: u64,
         stop: Stop,
@@ -76,9 +85,11 @@ impl DeadLetters {
         let overflow = Arc::new(Overflow::new(app.clone(), name.clone(), courier.parked(), stop));
         let to_run = ToRun { app, function: name, run: sender, overflow: overflow.clone() };
         log.outlet.get_or_init(|| outbox.outlet(Arc::new(to_run)));
+        let is_loaded = Arc::new(AtomicBool::new(false));
         let letters = DeadLetters {
-            app: function.app.clone(),
-            function: function.spec.name.clone(),
+            function: function.clone(),
+            is_loaded: is_loaded.clone(),
+            rejections: Mutex::default(),
             log,
             parked: courier.parked(),
             retry: core.retry(),
@@ -89,6 +100,7 @@ impl DeadLetters {
         let retry = core.retry();
         let task = async move {
             load(&courier, partition, retry).await;
+            is_loaded.store(true, Ordering::SeqCst);
             // The previous run may add dead letters until it has stopped.
             let loading_again = async {
                 tokio::time::sleep(handover).await;
@@ -99,9 +111,19 @@ impl DeadLetters {
         (letters, resent, task.boxed())
     }
 
-    /// Stores records as dead letters. Returns `false` if the run had to stop first.
-    pub(super) async fn add(&self, records: &[StreamRecord], reason: &str, stop: &Stop) -> bool {
-        let letters = records.iter().map(|record| self.letter_of(record)).collect();
+    /// Stores a failed record, and returns whether the budget had room for it. `None` if the run had to stop first.
+    pub(super) async fn add_failed(&self, record: &StreamRecord, reason: &str, stop: &Stop) -> Option<bool> {
+        let letters = vec![self.letter_of(record)];
+        if !self.parked.has_room_for(&letters) {
+            return Some(false);
+        }
+        self.store(letters, reason, stop.clone()).await.then_some(true)
+    }
+
+    /// Stores the records of an invocation whose output a service has rejected. Returns `false` if the run had to stop first.
+    pub(super) async fn add_invocation(&self, records: &[StreamRecord], reason: &str, stop: &Stop) -> bool {
+        let letters: Vec<Output> = records.iter().map(|record| self.letter_of(record)).collect();
+        self.note_rejection(records, letters.last());
         self.store(letters, reason, stop.clone()).await
     }
 
@@ -117,8 +139,9 @@ impl DeadLetters {
                 None if kept_invocations.insert(records[0].offset) => {
                     letters.extend(records.iter().map(|record| self.letter_of(record)));
                 }
-                None => {}
+                None => continue,
             }
+            self.note_rejection(records, letters.last());
         }
         let mut writes = Vec::with_capacity(by_reason.len());
         for (reason, letters) in by_reason {
@@ -127,35 +150,67 @@ impl DeadLetters {
         !join_all(writes).await.contains(&false)
     }
 
+    fn note_rejection(&self, records: &[StreamRecord], letter: Option<&Output>) {
+        let Some(letter) = letter else { return };
+        let is_of_one_sender = records.iter().all(|record| record.view.device == records[0].view.device);
+        let sender = is_of_one_sender.then(|| sender_id(&self.function.sender_of(&records[0])));
+        self.rejections
+            .lock()
+            .insert(sender, LetterId { offset: letter.message.offset.0, index: letter.index });
+    }
+
+    /// The senders whose invocations have had rejected outputs since the last call, each with its last dead letter. `None` stands for
+    /// invocations with several senders.
+    pub(super) fn take_rejections(&self) -> BTreeMap<Option<SenderId>, LetterId> {
+        std::mem::take(&mut *self.rejections.lock())
+    }
+
+    pub(super) fn is_loaded(&self) -> bool {
+        self.is_loaded.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.parked.has_room()
+    }
+
+    /// Whether a dead letter is known to be delivered or deleted.
+    pub(super) async fn is_gone(&self, letter: LetterId) -> bool {
+        matches!(self.parked.get(letter.offset, letter.index).await, Ok(None))
+    }
+
+    /// Returns when the budget may have room again, or with `false` if the run has to stop.
+    pub(super) async fn wait_for_room(&self, mut stop: Stop) -> bool {
+        tokio::select! {
+            () = self.parked.wait_for_room() => true,
+            () = stop.stopped() => false,
+        }
+    }
+
+    /// The cause of a wait at a full budget, and the remedy.
+    pub(super) fn describe_full_budget(&self) -> String {
+        self.overflow.describe_full_budget().unwrap_or_else(|| {
+            format!(
+                "its budget of dead letters is full; resend or delete those that `fleetline dead-letter list function:{}` shows",
+                dead_letter_owner(&self.function.app.name, &self.function.spec.name)
+            )
+        })
+    }
+
     fn letter_of(&self, record: &StreamRecord) -> Output {
         let (offset, enqueued) = (Offset(record.offset), TimestampMs(record.enqueued_ms));
         self.log.output(Record { offset, enqueued, view: record.view.clone() })
     }
 
-    /// Waits while the budget for dead letters is full, or while they can't be stored.
+    /// Retries until the dead letters are stored. Returns `false` if the run had to stop first.
     async fn store(&self, letters: Vec<Output>, reason: &str, mut stop: Stop) -> bool {
         let mut retry = self.retry;
-        let mut report = self.app.core.outages.waits(&self.app.name, &self.function);
-        loop {
-            match self.parked.try_add_dead_letters(&letters, reason).await {
-                Ok(true) => return true,
-                Ok(false) => {
-                    if let Some(cause) = self.overflow.describe_full_budget() {
-                        report.failed(cause);
-                    }
-                    tokio::select! {
-                        () = self.parked.wait_for_room() => {}
-                        () = stop.stopped() => return false,
-                    }
-                }
-                Err(error) => {
-                    tracing::debug!(partition = %self.log.partition, %error, "storing a dead letter failed");
-                    if !stop.sleep(retry.next_delay()).await {
-                        return false;
-                    }
-                }
+        while let Err(error) = self.parked.add_dead_letters(&letters, reason).await {
+            tracing::debug!(partition = %self.log.partition, %error, "storing a dead letter failed");
+            if !stop.sleep(retry.next_delay()).await {
+                return false;
             }
         }
+        true
     }
 }
 
@@ -195,7 +250,7 @@ impl Owner for Log {
         self.outlet.get().cloned()
     }
 
-    /// The courier asks only for waiting senders, and a function has none.
+    /// The courier asks only for its own waiting senders, and a function keeps those by itself.
     async fn outputs_from(&self, from: Offset, _wait: Duration) -> Result<Outputs, HubError> {
         Ok(Outputs { next: from, ..Outputs::default() })
     }

@@ -1,11 +1,13 @@
 //! Finds witnesses: later records of a partition that show whether the function works while an earlier record waits.
 //!
 //! The first choice is the first unprocessed record of another sender, because it overtakes no record of that sender. The senders'
-//! following records are offered only after `witness_wait` without a new sender.
+//! following records are offered only after `witness_wait` without a new sender. All records of a sender with a backlog are following
+//! records.
 //!
 //! Only offsets are kept. A witness is read again when it is tried.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +17,7 @@ use fleetline_types::{Offset, PartitionId};
 use tokio::time::Instant;
 
 use super::StreamFunction;
+use super::backlogs::Backlogs;
 use super::batch::wanted_records;
 use super::suspects::Suspects;
 use crate::bindings::records::StreamRecord;
@@ -32,6 +35,7 @@ pub(super) struct Lookahead<'a> {
     partition: PartitionId,
     /// The sender of the waiting record.
     sender: Bytes,
+    backlogs: Arc<Backlogs>,
     start: u64,
     /// The records before this offset are sorted into the queues.
     position: u64,
@@ -58,6 +62,7 @@ impl<'a> Lookahead<'a> {
         function: &'a StreamFunction,
         partition: PartitionId,
         sender: Bytes,
+        backlogs: Arc<Backlogs>,
         start: u64,
         wait: Duration,
     ) -> Lookahead<'a> {
@@ -66,6 +71,7 @@ impl<'a> Lookahead<'a> {
             partition,
             counts: HashMap::from([(sender.clone(), 1)]),
             sender,
+            backlogs,
             start,
             position: start,
             reached: start,
@@ -92,8 +98,9 @@ impl<'a> Lookahead<'a> {
 
     /// Starts again after a witness has succeeded, because its sender now has another first record.
     pub(super) fn restart(&mut self) {
+        let (sender, backlogs) = (self.sender.clone(), self.backlogs.clone());
         let fresh =
-            Lookahead::new(self.function, self.partition, self.sender.clone(), self.start, Duration::ZERO);
+            Lookahead::new(self.function, self.partition, sender, backlogs, self.start, Duration::ZERO);
         let failed = std::mem::take(&mut self.failed);
         *self = Lookahead { failed, reached: self.position(), following_from: self.following_from, ..fresh };
     }
@@ -131,7 +138,9 @@ impl<'a> Lookahead<'a> {
     fn sort(&mut self, record: &StreamRecord, suspects: &Suspects) {
         let (sender, offset) = (self.function.sender_of(record), record.offset);
         let is_doubtful = suspects.contains(&sender) || self.failed.contains(&offset);
-        let count = self.counts.entry(sender).or_default();
+        let backlogs = &self.backlogs;
+        let count =
+            self.counts.entry(sender).or_insert_with_key(|sender| u64::from(backlogs.of(sender).is_some()));
         match *count {
             0 if is_doubtful => self.doubtful.push_back(offset),
             0 => self.untried.push_back(offset),

@@ -8,10 +8,11 @@
 //! delivered.
 //!
 //! Not here: the order of invocations (`batches`), outages (`waiting`, `ahead`), the commits (`store`,
-//! `checkpoint`), and resent dead letters (`resend`).
+//! `checkpoint`), resent dead letters (`resend`), and a full budget of dead letters (`deferred`).
 
 mod ahead;
 mod batches;
+mod deferred;
 mod resend;
 mod store;
 mod waiting;
@@ -31,6 +32,7 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use self::ahead::Ahead;
+use self::deferred::{Deferred, Schedule};
 use super::batch::{Cursor, Filled};
 use super::batch_size::BatchSize;
 use super::checkpoint::Checkpoint;
@@ -86,17 +88,21 @@ pub(crate) struct Run {
     checkpoint: Arc<Checkpoint>,
     origin: Origin,
     dead_letters: DeadLetters,
+    deferred: Deferred,
 }
 
 /// The part of a run that changes with its records.
 struct Progress {
-    /// The records before this offset are processed.
+    /// The records before this offset are processed, or are in a backlog.
     position: u64,
     state: KeyedState,
     resent: mpsc::Receiver<Resent>,
     size: BatchSize,
     ahead: Ahead,
     suspects: Suspects,
+    schedule: Schedule,
+    /// Each invocation gets the records of only one sender, to find the cause of rejected outputs at a full budget.
+    separates_senders: bool,
 }
 
 /// The outputs of an invocation, before any of them is delivered.
@@ -155,10 +161,13 @@ impl Run {
             size: BatchSize::new(function.app.host.event_batch),
             ahead: Ahead::default(),
             suspects: Suspects::default(),
+            schedule: Schedule::new(),
+            separates_senders: false,
         };
         let run = Run {
             checkpoint: checkpoint.clone(),
             dead_letters,
+            deferred: Deferred::default(),
             stop,
             partition,
             epoch,
@@ -172,6 +181,7 @@ impl Run {
                 biased;
                 ended = checkpoint.store_during(Box::pin(run.process(progress))) => ended,
                 () = resending => Ended::Fenced,
+                () = run.report_waiting_senders() => Ended::Fenced,
             },
             Err(ended) => ended,
         }
@@ -192,7 +202,7 @@ impl Run {
         let mut retry = self.function.core.retry();
         loop {
             match self.try_take(member, progress).await {
-                Ok(true) => return Ok(()),
+                Ok(true) => return self.start_backlogs(progress.position).await,
                 Ok(false) | Err(HubError::Fenced { .. }) => return Err(Ended::Fenced),
                 Err(error) => {
                     self.function.report_if_permanent(self.partition.0, &error);
@@ -234,6 +244,7 @@ impl Run {
             }
         };
         self.checkpoint.start_at(progress.position).await;
+        self.load_backlogs().await?;
         if app.keeps_state() {
             let devices = core.devices.as_ref();
             let state =
@@ -264,12 +275,12 @@ impl Run {
         let mut stop = self.stop.clone();
         let finished = progress.ahead.finished();
         let filling = cursor.fill(&self.function, progress.size.get(), &finished, &mut stop);
-        match self.resend_during(filling, &mut progress.state, &mut progress.resent).await? {
+        match self.catch_up_during(filling, progress).await? {
             Filled::Stopped => Err(Ended::Released),
             Filled::Skipped(next) => {
                 self.checkpoint.commit(next, Vec::new()).await.map(|_| progress.position = next)
             }
-            Filled::Batch(batch) => Box::pin(self.process_batch(&batch, progress)).await,
+            Filled::Batch(batch) => Box::pin(self.process_batch(batch, progress)).await,
         }
     }
 
@@ -307,12 +318,31 @@ impl Run {
         Ok(())
     }
 
-    /// Makes records dead letters. While there is no room for them, this waits.
-    async fn add_dead_letters(&self, records: &[StreamRecord], reason: &str) -> Result<(), Ended> {
-        self.check_is_owner().await?;
-        if !self.dead_letters.add(records, reason, &self.stop).await {
-            return Err(Ended::Released);
+    /// Makes a failed record a dead letter. At a full budget, this stops its sender instead, and returns false. If that is impossible
+    /// too, it waits.
+    async fn give_up(
+        &self,
+        record: &StreamRecord,
+        reason: &str,
+        progress: &mut Progress,
+    ) -> Result<bool, Ended> {
+        let function = &self.function;
+        let mut report = function.core.outages.waits(&function.app.name, &function.spec.name);
+        loop {
+            self.check_is_owner().await?;
+            if self.dead_letters.add_failed(record, reason, &self.stop).await.ok_or(Ended::Released)? {
+                self.log_dead_letters(std::slice::from_ref(record), reason);
+                return Ok(true);
+            }
+            if self.stop_at(record).await? {
+                return Ok(false);
+            }
+            report.failed(self.dead_letters.describe_full_budget());
+            self.wait_for_room(progress).await?;
         }
+    }
+
+    fn log_dead_letters(&self, records: &[StreamRecord], reason: &str) {
         let text = format!(
             "{} records from offset {} on are dead letters: {reason}",
             records.len(),
@@ -320,7 +350,6 @@ impl Run {
         );
         let function = &self.function;
         function.core.say(&function.app.name, &function.spec.name, LogLevel::Error, text);
-        Ok(())
     }
 
     /// Delivers the outputs that can't be part of the commit, and returns those that the hub has rejected.
@@ -353,7 +382,11 @@ impl Run {
     /// cause may be just a row that an interrupted attempt has stored with a different timestamp.
     async fn write(&self, writes: &[Write], records: &[StreamRecord]) -> Result<u64, Ended> {
         let Err(reason) = self.try_write(writes).await? else { return Ok(0) };
-        self.add_dead_letters(records, &reason).await?;
+        self.check_is_owner().await?;
+        if !self.dead_letters.add_invocation(records, &reason, &self.stop).await {
+            return Err(Ended::Released);
+        }
+        self.log_dead_letters(records, &reason);
         Ok(records.len() as u64)
     }
 
@@ -415,6 +448,13 @@ impl Run {
         let share = placement::share(&commit);
         if let Err(error) = placement::check(&commit) {
             return Ok(Err(unfit(error.to_string(), share)));
+        }
+        // The entry of a deferred record also changes its backlog.
+        if !placement::fits(commit.changes.ops.len() + 1, 0)
+            && self.deferred.backlogs().of(&self.function.sender_of(&records[0])).is_some()
+        {
+            let reason = "the outputs of a waiting sender have one change more than an entry can take";
+            return Ok(Err(unfit(reason.to_owned(), share)));
         }
         self.function.recent.succeeded(started, tries.has_failed);
         let own = commit.changes.ops.into_iter().filter_map(|item| item.op).collect();

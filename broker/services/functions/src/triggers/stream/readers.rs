@@ -6,10 +6,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use fleetline_hub::stream::HubError;
 use fleetline_runtime::cursor::Start;
+use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::readers::{Reader, ReaderKind, Readers};
-use fleetline_types::{PartitionId, TimestampMs};
+use fleetline_types::{Offset, PartitionId, TimestampMs};
 use parking_lot::Mutex;
 
+use super::backlogs::{self, BACKLOGS};
 use super::{GroupNames, StreamFunction};
 use crate::app::{App, Source};
 use crate::config::host_json::Initial;
@@ -83,21 +85,25 @@ impl Readers for FunctionReaders {
         let mut readers = Vec::new();
         for app in self.current_apps().await? {
             for spec in &app.functions {
-                let reader = if spec.trigger.is_err() {
+                let (reader, key) = if spec.trigger.is_err() {
                     stopped_reader(&app, spec)
                 } else if let Some(function) = StreamFunction::of(&app, spec)
                     && function.partitions().contains(&partition)
                 {
-                    Reader {
+                    let reader = Reader {
                         groups: function.groups(),
                         processed: function.stats.positions().get(&partition).copied(),
                         ..Reader::new(function.origin(), function.start())
-                    }
+                    };
+                    (reader, function.backlogs_key())
                 } else {
                     continue;
                 };
                 let owner = dead_letter_owner(&app.name, &spec.name);
-                let earlier = self.core.dead_letters.first_needed(&owner, partition).await?;
+                let of_letters = self.core.dead_letters.first_needed(&owner, partition).await?;
+                let stored = BACKLOGS.get_unconfirmed(&*self.core.devices, partition, &key).await;
+                let of_backlogs = stored.map_err(hub_error)?.value.and_then(|backlogs| backlogs.first());
+                let earlier = of_letters.into_iter().chain(of_backlogs.map(Offset)).min();
                 readers.push(Reader { earlier, ..reader });
             }
         }
@@ -106,13 +112,14 @@ impl Readers for FunctionReaders {
 }
 
 /// A function that can't run continues at its checkpoints once it is repaired. Its stream isn't known, so it holds only the partitions
-/// that have such a checkpoint.
-fn stopped_reader(app: &App, spec: &FunctionSpec) -> Reader {
+/// that have such a checkpoint. Also returns the key of its backlogs.
+fn stopped_reader(app: &App, spec: &FunctionSpec) -> (Reader, String) {
     let named = spec.metadata.trigger().and_then(|binding| binding.text("consumerGroup"));
     let names = GroupNames::new(&app.name, &spec.name, named.filter(|group| !group.is_empty()));
+    let key = backlogs::key(app, &spec.name, &names);
     let uses_plain = !names.is_default() && !app.private_groups.contains(&names.private);
     let groups = std::iter::once(names.private).chain(uses_plain.then_some(names.plain)).collect();
-    Reader { groups, ..Reader::new(format!("{}/{}", app.name, spec.name), Start::Latest) }
+    (Reader { groups, ..Reader::new(format!("{}/{}", app.name, spec.name), Start::Latest) }, key)
 }
 
 impl StreamFunction {

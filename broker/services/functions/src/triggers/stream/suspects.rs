@@ -68,6 +68,11 @@ impl Suspects {
         self.proof = Some(Proof { at: Instant::now(), until, failed, error: error_kind(reason).to_owned() });
     }
 
+    /// Makes the next failed record need witnesses of its own.
+    pub(super) fn forget_proof(&mut self) {
+        self.proof = None;
+    }
+
     /// Whether this record has already waited behind an earlier dead letter with the same error.
     pub(super) fn has_waited(&self, offset: u64, reason: &str) -> bool {
         self.proof.as_ref().is_some_and(|proof| offset < proof.until && error_kind(reason) == proof.error)

@@ -104,7 +104,7 @@ impl Overflow {
         }
     }
 
-    /// Why the partition waits at a full budget, and the remedy. `None` if no command waits.
+    /// Why records wait at a full budget, and the remedy. `None` if no command waits.
     pub(super) fn describe_full_budget(&self) -> Option<String> {
         let waiting = self.waiting.lock();
         let (key, commands) = waiting.iter().max_by_key(|(_, commands)| commands.len())?;
@@ -116,7 +116,7 @@ impl Overflow {
         ))
     }
 
-    /// Records that the dead letters of all records before `checkpoint` are stored.
+    /// Records that the dead letters of all records before `checkpoint` are stored. It moves back while deferred records run.
     pub(in crate::triggers::stream) fn pass(&self, checkpoint: u64) {
         self.checkpoint.store(checkpoint, Ordering::SeqCst);
         self.committed.notify_one();

@@ -6,12 +6,15 @@
 //! A function that takes many records gets the whole batch. If that invocation fails, the records run again in groups that start with
 //! one record and double after each success. So only a single record ever waits or becomes a dead letter.
 
+use std::collections::BTreeSet;
+
 use fleetline_worker::LogLevel;
 use futures::future::join;
 use tokio::sync::mpsc;
 
 use super::{Checked, Ended, Failure, Progress, Run, Settled};
 use crate::bindings::records::StreamRecord;
+use crate::triggers::stream::backlogs::{Backlog, SenderId};
 use crate::triggers::stream::batch::RecordBatch;
 use crate::triggers::stream::retries::{Cause, Tries};
 
@@ -33,6 +36,10 @@ struct Remaining<'a> {
     records: &'a [StreamRecord],
     /// The checkpoint after the batch.
     end: u64,
+    /// The records are from backlogs.
+    is_deferred: bool,
+    /// The sender of the first record has just been stopped, which ends the batch.
+    is_stopped: bool,
     resolved: Option<Resolved>,
     /// The limit for the records of the next invocation.
     group: usize,
@@ -41,32 +48,65 @@ struct Remaining<'a> {
 }
 
 impl Run {
-    /// Finished records are committed even if the run has to stop, so that they aren't repeated.
+    /// Processes the batch that follows the position, except for the records of waiting senders.
     pub(super) async fn process_batch(
         &self,
-        batch: &RecordBatch,
+        mut batch: RecordBatch,
         progress: &mut Progress,
     ) -> Result<(), Ended> {
+        while !batch.records.is_empty() {
+            self.defer_later_records(&mut batch.records).await?;
+            if batch.records.is_empty() {
+                self.checkpoint.advance(batch.next).await?;
+                progress.position = batch.next;
+            } else {
+                let processed = self.process_records(&batch, None, progress).await?;
+                batch.records.drain(..processed);
+            }
+        }
+        self.stop_rejected_senders(progress).await
+    }
+
+    /// Returns how many records are processed, which is all unless a sender was stopped. `deferred` has the senders from whose backlogs
+    /// the records are. Finished records are committed even if the run has to stop, so that they aren't repeated.
+    pub(super) async fn process_records(
+        &self,
+        batch: &RecordBatch,
+        deferred: Option<&BTreeSet<SenderId>>,
+        progress: &mut Progress,
+    ) -> Result<usize, Ended> {
         let mut remaining = Remaining {
             records: &batch.records,
             end: batch.next,
+            is_deferred: deferred.is_some(),
+            is_stopped: false,
             resolved: None,
             group: usize::MAX,
             retried_until: 0,
         };
-        while !remaining.records.is_empty() {
+        let overflow = &self.dead_letters.overflow;
+        while !remaining.records.is_empty() && !remaining.is_stopped {
             let (results, finished) = mpsc::channel(remaining.records.len());
-            let storing = self.store_in_order(progress.position, finished);
+            let start = progress.position.min(remaining.records[0].offset);
+            if remaining.is_deferred {
+                // The commands of these records must not be sent before their commit.
+                overflow.pass(start);
+            }
+            let storing = self.store_in_order(start, deferred, finished);
             let (obstacle, position) =
                 join(self.invoke_in_order(&mut remaining, progress, results), storing).await;
-            let processed = progress.position..position?;
-            progress.position = processed.end;
-            self.function.report_processed(self.partition, processed, batch.read_at).await;
+            let processed = start..position?;
+            if remaining.is_deferred {
+                overflow.pass(progress.position);
+            } else {
+                progress.position = processed.end;
+                self.function.report_processed(self.partition, processed, batch.read_at).await;
+            }
             if let Some(obstacle) = obstacle? {
                 remaining.resolved = Box::pin(self.resolve(obstacle, &mut remaining, progress)).await?;
             }
         }
-        Ok(())
+        Ok(batch.records.len() - remaining.records.len())
     }
 
     /// Each invocation sees the state that the previous invocation left.
@@ -118,13 +158,14 @@ impl Run {
             (1, checked)
         } else {
             let crashes = progress.suspects.crashes_of(&function.sender_of(first));
-            let count = if function.trigger.many && crashes.is_none() {
-                self.group_size(remaining, progress)
-            } else {
-                1
-            };
-            let mut tries =
-                Tries::new(function, crashes.is_none() && first.offset >= remaining.retried_until);
+            let is_failed = |backlog: &Backlog| backlog.has_failed && backlog.first == first.offset;
+            let has_failed = remaining.is_deferred
+                && self.deferred.backlogs().of(&function.sender_of(first)).is_some_and(is_failed);
+            let is_suspect = has_failed || crashes.is_some();
+            let count =
+                if function.trigger.many && !is_suspect { self.group_size(remaining, progress) } else { 1 };
+            let mut tries = Tries::new(function, !is_suspect && first.offset >= remaining.retried_until);
+            tries.has_failed = has_failed;
             tries.crashes = crashes.unwrap_or_default();
             let records = &remaining.records[..count];
             match self.invoke(records, &progress.state, &mut tries).await? {
@@ -144,6 +185,7 @@ impl Run {
     fn group_size(&self, remaining: &Remaining<'_>, progress: &Progress) -> usize {
         let belongs = |record: &&StreamRecord| {
             !progress.ahead.contains(record.offset)
+                && (!progress.separates_senders || record.view.device == remaining.records[0].view.device)
                 && !progress.suspects.contains(&self.function.sender_of(record))
         };
         remaining
@@ -155,7 +197,7 @@ impl Run {
             .max(1)
     }
 
-    /// `None` if the records must run again in smaller groups.
+    /// `None` if the records must run again in smaller groups, or if their sender is stopped.
     async fn resolve(
         &self,
         obstacle: Obstacle,
@@ -165,6 +207,12 @@ impl Run {
         let (function, first) = (&*self.function, &remaining.records[0]);
         let sender = function.sender_of(first);
         match obstacle {
+            // Without room, there is no need to know whether the failure is the record's.
+            Obstacle { count: 1, tries, .. } if remaining.is_deferred && !self.dead_letters.has_room() => {
+                progress.suspects.add(&sender, tries.crashes);
+                remaining.is_stopped = self.stop_at(first).await?;
+                Ok(None)
+            }
             Obstacle { count: 1, failure, mut tries } => {
                 match self.wait_out(first, &mut tries, failure, progress).await? {
                     Ok(checked) => {
@@ -172,10 +220,9 @@ impl Run {
                         Ok(Some(Resolved::Done { count: 1, checked }))
                     }
                     Err(failure) => {
-                        let adding = self.add_dead_letters(std::slice::from_ref(first), &failure.reason);
-                        self.resend_during(adding, &mut progress.state, &mut progress.resent).await??;
+                        remaining.is_stopped = !self.give_up(first, &failure.reason, progress).await?;
                         progress.suspects.add(&sender, tries.crashes);
-                        Ok(Some(Resolved::DeadLetter))
+                        Ok((!remaining.is_stopped).then_some(Resolved::DeadLetter))
                     }
                 }
             }

@@ -4,7 +4,7 @@
 //! are stored before the checkpoint moves, and wait (`dead_letters/overflow.rs`). The hub can still reject a change in a commit, such as an
 //! invalid twin patch, or a command whose room another sender has taken. That is known, and handled, only after the commit.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use fleetline_bindings::placement::{self, Outside};
@@ -15,15 +15,18 @@ use tokio::sync::mpsc;
 use super::{Ended, Run, Settled};
 use crate::bindings::hub_outputs::{QUEUE_MAX, Rejected, Room, is_queue_full};
 use crate::bindings::records::StreamRecord;
+use crate::triggers::stream::backlogs::SenderId;
 
 /// How long a finished invocation waits for later invocations, to share a commit with them.
 const COMMIT_DELAY: Duration = Duration::from_millis(50);
 
 impl Run {
-    /// Commits the results that follow `position` as they finish, and returns the new position.
+    /// Commits the results that follow `position` as they finish, and returns the new position. With `deferred`, the records
+    /// are from the backlogs of those senders, and the checkpoint stays.
     pub(super) async fn store_in_order(
         &self,
         mut position: u64,
+        deferred: Option<&BTreeSet<SenderId>>,
         mut finished: mpsc::Receiver<Settled<'_>>,
     ) -> Result<u64, Ended> {
         while let Some(first) = finished.recv().await {
@@ -34,23 +37,29 @@ impl Run {
                 }
             };
             let _ = tokio::time::timeout(COMMIT_DELAY, collecting).await;
-            position = self.store(position, results).await?;
+            position = self.store(position, deferred, results).await?;
         }
         Ok(position)
     }
 
     /// Commits the results that follow `position`, and returns the new position.
-    async fn store(&self, mut position: u64, mut results: Vec<Settled<'_>>) -> Result<u64, Ended> {
+    async fn store(
+        &self,
+        mut position: u64,
+        deferred: Option<&BTreeSet<SenderId>>,
+        mut results: Vec<Settled<'_>>,
+    ) -> Result<u64, Ended> {
         if let Some(last) = results.last()
+            && deferred.is_none()
             && results.iter().all(|result| result.may_wait && result.rejected.is_empty())
         {
             return self.checkpoint.advance(last.next).await.map(|()| last.next);
         }
         while !results.is_empty() {
-            let fitting = fitting_into_entry(&results);
+            let fitting = fitting_into_entry(&results, deferred.is_some());
             let admitted = self.admit_commands(&mut results[..fitting]).await?;
             let (mut ops, mut sources, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
-            let (mut next, mut poisoned) = (position, 0);
+            let (mut next, mut poisoned, mut invocations) = (position, 0, Vec::new());
             for result in results.drain(..admitted) {
                 for (index, op) in result.own {
                     ops.push(op);
@@ -61,6 +70,7 @@ impl Run {
                 }
                 poisoned += result.poisoned;
                 next = result.next;
+                invocations.push(result.records);
             }
             if !rejected.is_empty() {
                 self.check_is_owner().await?;
@@ -68,7 +78,13 @@ impl Run {
                     return Err(Ended::Released);
                 }
             }
-            let (commit, errors) = self.checkpoint.commit(next, ops).await?;
+            let (commit, errors) = match deferred {
+                None => self.checkpoint.commit(next, ops).await?,
+                Some(senders) => {
+                    let errors = self.commit_deferred(senders, &invocations, next, ops.clone()).await?;
+                    (self.owner().make(position, next, ops), errors)
+                }
+            };
             if poisoned > 0 {
                 self.function.stats.poisoned(poisoned);
             }
@@ -169,9 +185,9 @@ impl Run {
     }
 }
 
-/// How many of the first results fit into one entry. The first result always fits.
-fn fitting_into_entry(results: &[Settled<'_>]) -> usize {
-    let (mut count, mut bytes) = (0, 0);
+/// How many of the first results fit into one entry. The first result always fits. Deferred records need one further change.
+fn fitting_into_entry(results: &[Settled<'_>], is_deferred: bool) -> usize {
+    let (mut count, mut bytes) = (usize::from(is_deferred), 0);
     let is_beyond = |result: &Settled<'_>| {
         count += result.own.len();
         bytes += result.own.iter().map(|(_, op)| placement::size(op)).sum::<usize>();

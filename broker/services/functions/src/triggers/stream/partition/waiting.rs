@@ -106,7 +106,9 @@ impl Run {
         let has_waited = progress.suspects.has_waited(record.offset, &failure.reason) && !is_flapping();
         let is_expected = has_waited || progress.suspects.contains(&sender);
         let wait = if has_waited { Duration::ZERO } else { options.witness_wait };
-        let mut lookahead = Lookahead::new(function, self.partition, sender, record.offset + 1, wait);
+        // A deferred record lies before the position.
+        let (backlogs, start) = (self.deferred.backlogs(), progress.position.max(record.offset + 1));
+        let mut lookahead = Lookahead::new(function, self.partition, sender, backlogs, start, wait);
         let mut report = function.core.outages.waits(&function.app.name, &function.spec.name);
         let mut delays = Retry::backoff(options.backoff.0, options.backoff.1.min(PAUSE_MAX));
         let (mut series, mut since) = (Series::new(), Instant::now());
