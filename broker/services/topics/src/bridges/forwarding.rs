@@ -56,7 +56,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
 type Read = (usize, Result<Page, HubError>);
 
 /// Whether cursors may be saved. An outdated setting may lack a filter, whose messages the changed bridge reads from the saved cursors.
-async fn is_current(context: &BridgeContext, name: &str, setting: &MqttBridge) -> bool {
+async fn is_setting_current(context: &BridgeContext, name: &str, setting: &MqttBridge) -> bool {
     let devices = &*context.documents.devices;
     devices.try_leased_settings().await.is_some()
         && devices.settings().get(&MQTT_BRIDGES).get(name) == Some(setting)
@@ -77,7 +77,7 @@ async fn save_last_positions(
     }
     for feed in &mut exports.feeds {
         if !feed.cursor.is_saved()
-            && is_current(context, name, setting).await
+            && is_setting_current(context, name, setting).await
             && let Err(error) = feed.save().await
         {
             tracing::debug!(bridge = %name, %error, "the next connection saves a cursor of the bridge");
@@ -373,8 +373,8 @@ impl<'a> Bridge<'a> {
                 || feed.has_outdated_summary
                 || feed.cursor.is_due(SAVE_INTERVAL)
         };
-        let may_save =
-            self.exports.feeds.iter().any(is_due) && is_current(self.context, self.name, self.setting).await;
+        let may_save = self.exports.feeds.iter().any(is_due)
+            && is_setting_current(self.context, self.name, self.setting).await;
         for (at, feed) in self.exports.feeds.iter_mut().enumerate() {
             if may_save && is_due(feed) {
                 if has_sent_retained {
