@@ -58,6 +58,8 @@ pub struct Output {
     pub enrichments: Vec<(String, String)>,
     /// The tags that keep its point apart from other points, if its endpoint is InfluxDB with `timeField`.
     pub tags: Vec<(String, String)>,
+    /// Whether its point may replace the values of another message, as the updated result of a window does.
+    pub replaces_point: bool,
     /// Whether `selected` or `enrichments` can have values of the sender's twin.
     pub has_twin_values: bool,
     /// Why the output can't be delivered. It must then become a dead letter.
@@ -95,6 +97,7 @@ impl Output {
             needs_body: true,
             enrichments: Vec::new(),
             tags: Vec::new(),
+            replaces_point: false,
             has_twin_values: false,
             defect: None,
         }

@@ -522,6 +522,7 @@ impl<'a> Sink<'a> {
             needs_body: self.rules.template_reads > 0,
             enrichments: self.rules.enrich(self.row),
             tags: Vec::new(),
+            replaces_point: false,
             has_twin_values: rule.selects_twin || self.rules.enriches_from_twin,
             defect,
         };

@@ -171,6 +171,7 @@ impl Series {
             ("item", self.items_of(rule, row, outputs))
         };
         for output in outputs.iter_mut().filter(|output| output.defect.is_none()) {
+            output.replaces_point = has_window;
             let own = own.get(&item_of(output)).map(|value| (name, value));
             let tags = shared.iter().map(|(name, value)| (*name, value)).chain(own);
             for (name, value) in tags.filter(|(_, value)| !value.is_empty()) {
@@ -254,7 +255,11 @@ impl Series {
     /// A name that the endpoint or the route uses gets underscores. The line protocol can't express all characters of a value.
     fn add(&self, output: &mut Output, name: &str, value: &str) {
         let mut name = name.to_owned();
-        while self.labels.contains(&name) || output.declared.contains(&name) {
+        // `tags` can name the added tag `sender` itself.
+        let is_label = |name: &String| {
+            self.labels.contains(name) && (name != "sender" || output.enrichment(name).is_some())
+        };
+        while is_label(&name) || output.declared.contains(&name) {
             name.push('_');
         }
         let mut text = String::new();

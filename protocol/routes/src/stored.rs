@@ -38,6 +38,8 @@ pub(crate) struct StoredOutput {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     tags: Vec<(String, String)>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    replaces_point: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_twin_values: bool,
     defect: Option<String>,
 }
@@ -92,6 +94,7 @@ impl From<Output> for StoredOutput {
             decode: output.decode,
             enrichments: output.enrichments,
             tags: output.tags,
+            replaces_point: output.replaces_point,
             has_twin_values: output.has_twin_values,
             defect: output.defect,
         }
@@ -140,6 +143,7 @@ impl TryFrom<StoredOutput> for Output {
             needs_body: true,
             enrichments: stored.enrichments,
             tags: stored.tags,
+            replaces_point: stored.replaces_point,
             has_twin_values: stored.has_twin_values,
             defect: stored.defect,
         })

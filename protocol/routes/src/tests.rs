@@ -376,6 +376,7 @@ fn the_stored_form_of_an_output_is_pinned() {
         needs_body: true,
         enrichments: vec![("k".to_owned(), "v".to_owned())],
         tags: Vec::new(),
+        replaces_point: false,
         has_twin_values: false,
         defect: Some("why".to_owned()),
     };

@@ -152,6 +152,22 @@ fn the_result_of_a_window_names_its_group_unless_a_tag_does() {
         let results = aggregation.finish().0;
         window.append_outputs(&rules, &message, inputs, &results, &mut outputs);
         assert_eq!(tags(&outputs), expected);
+        assert!(outputs.iter().all(|output| output.replaces_point));
+    }
+}
+
+#[test]
+fn tags_can_name_the_added_sender() {
+    let message = published("meter/7", r#"{"t":1782864000,"v":1}"#);
+    for (select, expected) in
+        [("$body.t, $body.v", "sender=meter/7"), ("$body.t, $body.v AS sender", "sender_=meter/7")]
+    {
+        let rules = rules_of(
+            json!({ "source": "Topics", "filter": "meter/+", "select": select }),
+            &influx(&["sender"]),
+        );
+        let outputs = evaluate(&rules, &message).0;
+        assert_eq!((tags(&outputs), outputs[0].replaces_point), (vec![expected.to_owned()], false));
     }
 }
 

@@ -118,7 +118,8 @@ pub(super) fn check_supplied(name: &str, influx: &Influxdb, routing: &Value, out
     let is_enriched = |tag: &str| {
         enrichments.iter().any(|found| found["key"].as_str().is_some_and(|key| key.eq_ignore_ascii_case(tag)))
     };
-    let tags = influx.tags.iter().filter(|tag| !is_enriched(tag)).map(|tag| ("tags", tag));
+    let is_added = |tag: &str| tag == "sender" && influx.sender_tag && !influx.time_field.is_empty();
+    let tags = influx.tags.iter().filter(|tag| !is_enriched(tag) && !is_added(tag)).map(|tag| ("tags", tag));
     let time = Some(("timeField", &influx.time_field)).filter(|(_, field)| !field.is_empty());
     for (option, field) in tags.chain(time).filter(|(_, field)| !is_selected(field)) {
         let text = format!(

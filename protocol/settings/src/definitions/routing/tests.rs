@@ -278,8 +278,7 @@ fn influxdb_refuses_tags_and_times_that_no_route_supplies() {
     let with = |selects: &[&str]| {
         let route =
             |(at, select)| json!({ "name": format!("r{at}"), "select": select, "endpointNames": ["e"] });
-        let endpoint =
-            json!({ "kind": "influxdb", "url": "http://a/", "tags": ["site", "pump_id"], "timeField": "t" });
+        let endpoint = json!({ "kind": "influxdb", "url": "http://a/", "tags": ["site", "pump_id", "sender"], "timeField": "t" });
         json!({
             "routes": selects.iter().enumerate().map(route).collect::<Vec<_>>(),
             "endpoints": { "e": endpoint },

@@ -163,7 +163,7 @@ impl LineFormat {
                 self.types.offer((measurement, name), own, output.message.key(), &mut lines.fields)?;
             }
         }
-        if let (Some(recent), Some(_)) = (&self.recent, own_time) {
+        if let Some(recent) = self.recent.as_ref().filter(|_| own_time.is_some() && !output.replaces_point) {
             let values = fields.iter().map(|(name, value)| (name.as_str(), value.as_str()));
             recent.claim((&out[series], time), values, &output.message)?;
         }

@@ -5,7 +5,7 @@
 //!
 //! Invariant: a message never conflicts with itself, so a repeated or resent output replaces its own point.
 //!
-//! Not here: stored state. A node forgets the values at a restart, and after a change of the endpoint.
+//! Not here: stored state. A node forgets the values at a restart, and after a change or a pause of the endpoint.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -62,7 +62,8 @@ impl RecentValues {
         if !names.is_empty() {
             return Err(format!(
                 "the point would overwrite {} of another message with the same time: \
-                 list the fields that identify a series, such as a sensor's ID, in the endpoint's tags",
+                 list the field that names the sensor in the endpoint's tags, and replay into a new measurement; \
+                 if a device corrects its own readings, list \"sender\" there, and resend",
                 names.join(", ")
             ));
         }

@@ -130,6 +130,11 @@ fn without_tags_a_point_overwrites_no_value_of_another_message() {
 fn with_tags_a_later_message_corrects_its_point() {
     let messages = [1, 2].map(|offset| (offset, "meter", json!({ "t": 1_782_907_200, "kwh": offset })));
     assert!(written(json!({ "timeField": "t" }), &messages)[1].is_err());
+    let format = format_of(json!({ "timeField": "t" }));
+    for (offset, sender, body) in &messages {
+        let result = Output { replaces_point: true, ..output(*offset, sender, &body.to_string()) };
+        assert_eq!(format.write(&result, &mut Lines::default()), Ok(()));
+    }
     for setting in
         [json!({ "timeField": "t", "tags": ["sender"] }), json!({ "timeField": "t", "senderTag": false })]
     {
