@@ -99,7 +99,7 @@ impl Edit {
         Ok(())
     }
 
-    /// Adds an endpoint, or changes its given fields. `null` removes a field, and another `kind` removes the fields of the old kind.
+    /// Adds an endpoint, or changes its given fields and headers. `null` removes them, and another `kind` removes the fields of the old kind.
     fn change_endpoint(&mut self, name: &str, definition: &Value) -> Result<(), CliError> {
         let Some(given) = definition.as_object() else { return self.put_endpoint(name, definition) };
         let stored = &self.stored.value["endpoints"][name];
@@ -107,7 +107,17 @@ impl Edit {
         if given.get("kind").is_some_and(|kind| *kind != stored["kind"]) {
             fields.retain(|field, _| field == "rate");
         }
+        let headers = fields.get("headers").and_then(Value::as_object).cloned();
         fields.extend(given.clone());
+        if let Some(Value::Object(given)) = fields.get_mut("headers") {
+            *given = headers
+                .into_iter()
+                .flatten()
+                .filter(|(name, _)| !given.keys().any(|new| new.eq_ignore_ascii_case(name)))
+                .chain(given.clone())
+                .collect();
+            given.retain(|_, value| !value.is_null());
+        }
         self.put_endpoint(name, &Value::from(fields))?;
 
         let known = ROUTING.fields();

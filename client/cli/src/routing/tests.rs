@@ -92,6 +92,11 @@ async fn setting_an_endpoint_changes_only_the_given_fields() {
     let mut expected = json!({ "kind": "webhook", "url": "https://a/old", "headers": { "X-A": "b" }, "token": "t", "rate": 5 });
     let stored = json!({ "endpoints": { "h": expected } });
     expected["url"] = json!("https://a/new");
+    let with_headers = |headers: Value| {
+        let mut endpoint = stored["endpoints"]["h"].clone();
+        endpoint["headers"] = headers;
+        endpoint
+    };
     for (definition, expected) in [
         (r#"{"kind":"webhook","url":"https://a/new"}"#, expected),
         (
@@ -99,6 +104,8 @@ async fn setting_an_endpoint_changes_only_the_given_fields() {
             json!({ "kind": "webhook", "url": "https://a/old", "allowNonJson": false }),
         ),
         (r#"{"kind":"stream","stream":"copy"}"#, json!({ "kind": "stream", "stream": "copy", "rate": 5 })),
+        (r#"{"headers":{"X-B":"c"}}"#, with_headers(json!({ "X-A": "b", "X-B": "c" }))),
+        (r#"{"headers":{"x-a":null,"X-B":"c"}}"#, with_headers(json!({ "X-B": "c" }))),
     ] {
         let changed = written(&stored, &format!("endpoint|set|h|{definition}")).await;
         assert_eq!(changed["endpoints"]["h"], expected, "{definition}");

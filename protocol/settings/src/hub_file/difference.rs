@@ -149,7 +149,8 @@ fn compare(place: &str, old: Side<'_>, new: Side<'_>, out: &mut Vec<FieldChange>
         }
         return;
     }
-    let secret = old.whole != old.public || new.whole != new.public;
+    // A removal shows no secret, and must not look like a new value.
+    let secret = new.whole.is_some() && (old.whole != old.public || new.whole != new.public);
     let [old, new] = [old, new].map(|side| side.public.filter(|_| !secret).map(readable));
     out.push(FieldChange { place: place.to_owned(), old, new, secret });
 }

@@ -49,6 +49,12 @@ fn a_difference_names_a_secret_without_showing_it() {
         assert_eq!(fields, [("keys.master", true), ("settings.DB", true)]);
         assert!(!json!(changes).to_string().contains("hidden"));
     }
+    let without_setting = json!({ "a": { "settings": {}, "keys": { "master": "hidden-1" } } });
+    let changes = difference(&apps::FUNCTION_APPS, &app("hidden-1"), &without_setting);
+    let fields: Vec<_> =
+        changes[0].fields.iter().map(|field| (&*field.place, field.secret, &field.new)).collect();
+    assert_eq!(fields, [("settings.DB", false, &None)]);
+    assert!(!json!(changes).to_string().contains("hidden"));
 }
 
 #[test]
