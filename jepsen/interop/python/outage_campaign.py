@@ -10,6 +10,7 @@ import itertools
 import json
 import os
 import random
+import signal
 import subprocess
 import tempfile
 import threading
@@ -25,7 +26,7 @@ from kit import case, equal, expect, hub, main, runner, skip, until
 from kit_endpoints import configure, get, try_send
 from kit_mosquitto import Mosquitto
 from kit_topics import PASSWORD, Steady, make_client
-from kit_workflows import chain, deploy
+from kit_workflows import chain, deploy, show
 
 NODES = 3
 GOOD_SENDERS = 5
@@ -54,7 +55,6 @@ class Receivers:
         self.is_down = False
         # The numbers of the readings that each reader has delivered, in their order.
         self.delivered: dict[str, list[int]] = defaultdict(list)
-        self.refused: dict[str, list[int]] = defaultdict(list)
         receivers = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -81,7 +81,6 @@ class Receivers:
         if self.is_down and reader != WORKFLOW:
             return 503
         if isinstance(reading["temperature"], str):
-            self.refused[reader].append(reading["number"])
             return 400
         self.delivered[reader].append(reading["number"])
         return 200
@@ -137,9 +136,9 @@ class Campaign:
         self.uncertain: set[int] = set()
         self.receivers = Receivers()
         self.log = DeviceLog()
+        self.broker_limit = f"message_size_limit {padding + 1000}"
         self.broker = Mosquitto(
-            f"persistence true\npersistence_location {folder}/\nmax_queued_messages 1000000\n"
-            f"message_size_limit {padding + 1000}\n"
+            f"persistence true\npersistence_location {folder}/\nmax_queued_messages 1000000\n{self.broker_limit}\n"
         )
 
     def create_readers(self) -> None:
@@ -266,6 +265,17 @@ class Campaign:
                 return numbers
             query = f"?from={page['next']}"
 
+    def failed_runs(self) -> set[int]:
+        runs = get("/workflows/plant/ticket/runs?status=Failed&$top=250")["value"]
+        return {show(run["name"])["properties"]["trigger"]["outputs"]["body"]["body"]["number"] for run in runs}
+
+    def raise_broker_limit(self) -> None:
+        """The bridge keeps retrying the bad sender's readings. Those that wait in the log are neither listed nor lost."""
+        self.broker.config.write_text(self.broker.config.read_text().replace(self.broker_limit, "message_size_limit 0"))
+        self.broker.process.send_signal(signal.SIGHUP)
+        self.broker_limit = ""
+        runner.fleetline(arguments=["endpoint", "resume", BRIDGE])
+
     def sent_to(self, reader: str) -> set[int]:
         """The acknowledged readings, and those that the hub has stored without acknowledging them."""
         if reader == BRIDGE:
@@ -275,11 +285,7 @@ class Campaign:
     def missing(self, reader: str) -> set[int]:
         """The readings that are neither delivered, nor dead letters, nor failed runs."""
         undelivered = self.sent_to(reader) - set(self.receivers.delivered[reader])
-        if reader == WORKFLOW:
-            refused = set(self.receivers.refused[WORKFLOW])
-            failed_runs = get("/workflows/plant/ticket/runs?status=Failed&$top=250")["value"]
-            return undelivered - refused if len(failed_runs) == len(refused) else undelivered
-        letters = self.dead_letters(reader)
+        letters = self.failed_runs() if reader == WORKFLOW else self.dead_letters(reader)
         given_up = {self.sender_of[number] for number in letters} - {self.bad["deviceId"]}
         equal(given_up, set(), f"the good senders among the dead letters of {reader}")
         return undelivered - letters
@@ -300,6 +306,8 @@ class Campaign:
             waiting = {}
             for reader in READERS:
                 newest = {self.sender_of[number]: number for number in sorted(self.sent_to(reader))}
+                if reader == BRIDGE and self.broker_limit:
+                    del newest[self.bad["deviceId"]]
                 if unfinished := self.missing(reader) & set(newest.values()):
                     waiting[reader] = sorted(self.sender_of[number] for number in unfinished)
             print(f"waiting for {waiting}, lost: {losses}", flush=True)
@@ -310,11 +318,11 @@ class Campaign:
         until("the readers catch up", has_caught_up, within_s=CATCH_UP_S, pause_max_s=5)
 
     def outdated(self, reader: str, end: int) -> list[str]:
-        """The senders whose last delivered reading before the number `end` isn't the newest of those readings."""
+        """The good senders whose last delivered reading before the number `end` isn't the newest of those readings."""
         delivered = [number for number in self.receivers.delivered[reader] if number < end]
         last = {self.sender_of[number]: number for number in delivered}
         newest = {self.sender_of[number]: number for number in sorted(delivered)}
-        return [name for name in newest if last[name] != newest[name]]
+        return [name for name in newest if name != self.bad["deviceId"] and last[name] != newest[name]]
 
     def describe(self, reader: str, missing: set[int]) -> str:
         """The stored loss and the missing readings of a reader, by partition or by topic."""
@@ -342,6 +350,7 @@ class Campaign:
     def check(self) -> None:
         self.catch_up([], temperature=95)
         end = len(self.sender_of)
+        self.raise_broker_limit()
         # A reader may finish a reading ahead of its position, or before it stores a loss. It can't do so twice in a row.
         self.catch_up(self.good, temperature=95)
         until("the log is read", lambda: self.log.has_reached(self.acknowledged["devices"], self.sender_of))
