@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use thiserror::Error;
 use tokio::net::TcpStream;
 
+use crate::connect::connect_to_any;
 use crate::{OutboundError, Pause};
 
 /// Metadata services outside the link-local ranges: Alibaba Cloud, and AWS and Google Cloud over IPv6.
@@ -145,13 +146,14 @@ impl AddressRule {
         Ok(())
     }
 
-    /// Opens a TCP connection to an allowed address of `host`. This waits while the rule is paused.
+    /// Opens a TCP connection to the first allowed address of `host` that answers, with keepalives and `TCP_NODELAY`. Each
+    /// address has a time limit. This waits while the rule is paused.
     ///
     /// # Errors
     /// The rule forbids all addresses of the host, or the lookup or the connection fails.
     pub async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, OutboundError> {
         let addresses = self.resolve(host, port, Scope::Standard).await?;
-        Ok(TcpStream::connect(addresses.as_slice()).await?)
+        Ok(connect_to_any(&addresses).await?)
     }
 
     /// The allowed addresses of a host. There is at least one. Connect to these addresses, not to the name. This waits

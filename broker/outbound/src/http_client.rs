@@ -6,10 +6,14 @@
 //! `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` are honored, but loopback is always called directly. The
 //! operator has chosen the proxy, so the rule doesn't apply to the proxy's own address. The proxy resolves the
 //! destination's name again, so the node can only check the addresses that it finds itself.
+//!
+//! reqwest has its own connections, with keepalives. It can't close single idle connections, so a request that has waited in
+//! vain replaces the whole client of its route.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,14 +22,19 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Proxy, Url, redirect};
+use tokio::time::Instant;
 
 use crate::address_rule::destination;
+use crate::connect::ADDRESS_TIMEOUT;
+use crate::pool::IDLE_TIME_MAX;
 use crate::{AddressRule, DRAIN_TIME_MAX, OutboundError, Scope, execute_while_progressing, tls_config};
 
 /// The size from which a response body is large.
 const LARGE_BODY_BYTES: usize = 16 << 10;
 /// How long the node tries to resolve a name that the proxy will resolve. Networks with a proxy often have no public DNS.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// A request that fails or is cancelled after this time without a response may have used a dead connection or address.
+const SILENCE_MIN: Duration = Duration::from_secs(1);
 
 /// The limits of an [`HttpClient`].
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +68,33 @@ pub struct HttpClient {
     fails_while_paused: bool,
     /// Whether the timeout limits the time without progress, instead of the whole request.
     waits_while_progressing: bool,
-    clients: Mutex<HashMap<Route, Client>>,
+    clients: Mutex<HashMap<Route, Arc<Client>>>,
+    /// How many clients were discarded. Each new client starts with another address of a name.
+    discarded: AtomicUsize,
+}
+
+/// A request without a response so far. Dropping it after [`SILENCE_MIN`] discards its client, with the idle connections.
+struct Unanswered<'a> {
+    owner: &'a HttpClient,
+    client: Option<&'a Arc<Client>>,
+    began: Instant,
+}
+
+impl Unanswered<'_> {
+    fn answered(mut self) {
+        self.client = None;
+    }
+}
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        if let Some(client) = self.client.filter(|_| self.began.elapsed() >= SILENCE_MIN) {
+            let mut clients = self.owner.clients.lock();
+            let count = clients.len();
+            clients.retain(|_, current| !Arc::ptr_eq(current, client));
+            self.owner.discarded.fetch_add(count - clients.len(), Ordering::Relaxed);
+        }
+    }
 }
 
 impl HttpClient {
@@ -74,6 +109,7 @@ impl HttpClient {
             fails_while_paused: false,
             waits_while_progressing: false,
             clients: Mutex::default(),
+            discarded: AtomicUsize::new(0),
         }
     }
 
@@ -129,15 +165,17 @@ impl HttpClient {
             return Err(OutboundError::paused());
         }
         self.rule.unpaused().await;
-        let began = tokio::time::Instant::now();
+        let began = Instant::now();
         let mut has_memory = Some(has_memory);
         let request = reqwest::Request::try_from(request).map_err(|_| OutboundError::InvalidUrl)?;
         let client = self.client_for(request.url(), scope).await?;
+        let unanswered = Unanswered { owner: self, client: Some(&client), began };
         let mut incoming = if self.waits_while_progressing {
             execute_while_progressing(&client, request, self.options.timeout, DRAIN_TIME_MAX).await?
         } else {
             client.execute(request).await?
         };
+        unanswered.answered();
         let mut body = Vec::new();
         while let Some(chunk) = incoming.chunk().await? {
             let room = self.options.response_bytes_max - body.len();
@@ -165,7 +203,7 @@ impl HttpClient {
     }
 
     /// Checks what can be checked before a connection is made, and returns the client of the URL's route.
-    async fn client_for(&self, url: &Url, scope: Scope) -> Result<Client, OutboundError> {
+    async fn client_for(&self, url: &Url, scope: Scope) -> Result<Arc<Client>, OutboundError> {
         let host = url.host_str().filter(|_| matches!(url.scheme(), "http" | "https"));
         let (host, port) = host.zip(url.port_or_known_default()).ok_or(OutboundError::InvalidUrl)?;
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
@@ -186,7 +224,7 @@ impl HttpClient {
         if let Some(client) = self.clients.lock().get(&route) {
             return Ok(client.clone());
         }
-        let client = self.build(&route, proxy.as_ref())?;
+        let client = Arc::new(self.build(&route, proxy.as_ref())?);
         Ok(self.clients.lock().entry(route).or_insert(client).clone())
     }
 
@@ -212,13 +250,17 @@ impl HttpClient {
             .redirect(redirect::Policy::none())
             .no_proxy()
             .pool_max_idle_per_host(self.options.idle_connections_per_host)
+            .pool_idle_timeout(IDLE_TIME_MAX)
+            // reqwest divides this time among the addresses of a name.
+            .connect_timeout(self.options.timeout.min(ADDRESS_TIMEOUT * 2))
             .user_agent("fleetline");
         if !self.waits_while_progressing {
             builder = builder.timeout(self.options.timeout);
         }
         if let Route::Direct { scope, port } = *route {
-            builder =
-                builder.dns_resolver(Arc::new(CheckingResolver { rule: self.rule.clone(), scope, port }));
+            let rotation = self.discarded.load(Ordering::Relaxed);
+            let resolver = CheckingResolver { rule: self.rule.clone(), scope, port, rotation };
+            builder = builder.dns_resolver(Arc::new(resolver));
         }
         if let Some(found) = proxy {
             let mut proxy = Proxy::all(found.uri().to_string())?;
@@ -236,15 +278,18 @@ struct CheckingResolver {
     rule: Arc<AddressRule>,
     scope: Scope,
     port: u16,
+    /// By how many places the addresses are rotated.
+    rotation: usize,
 }
 
 impl Resolve for CheckingResolver {
     fn resolve(&self, name: Name) -> Resolving {
         let rule = self.rule.clone();
-        let scope = self.scope;
-        let port = self.port;
+        let CheckingResolver { scope, port, rotation, .. } = *self;
         Box::pin(async move {
-            let addresses = rule.resolve(name.as_str(), port, scope).await?;
+            let mut addresses = rule.resolve(name.as_str(), port, scope).await?;
+            let first = rotation % addresses.len();
+            addresses.rotate_left(first);
             Ok(Box::new(addresses.into_iter()) as Addrs)
         })
     }

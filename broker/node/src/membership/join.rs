@@ -13,6 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use fleetline_config::NodeConfig;
 use fleetline_native::connection::ALPN;
 use fleetline_native::model::{JoinReply, JoinRequest};
+use fleetline_outbound::first_success;
 use fleetline_pki::{
     CertificateRequest, DataCerts, Fingerprint, JoinToken, TlsBundle, identity_of, join_client,
 };
@@ -22,7 +23,7 @@ use rustls::pki_types::pem::PemObject;
 use tokio::time::timeout;
 
 use super::reachability::is_only_local;
-use super::staggered_attempts::{at_any_address, first_success, resolve};
+use super::staggered_attempts::{at_any_address, resolve};
 use crate::addresses::{client_address, peer_address};
 use crate::error::NodeError;
 use crate::storage::data_dir::{DataDir, Identity};

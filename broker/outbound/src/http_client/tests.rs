@@ -1,7 +1,7 @@
 //! The client against listeners that the tests open on loopback.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::Refusal;
@@ -118,4 +118,41 @@ async fn proxies_get_allowed_destinations_except_loopback() {
     // An exempt host gets the direct route. No request is sent.
     client.client_for(&Url::parse("http://192.0.2.9/").unwrap(), Scope::PublicOnly).await.unwrap();
     assert!(client.clients.lock().contains_key(&Route::Direct { scope: Scope::PublicOnly, port: 0 }));
+}
+
+/// Reads the head of a request.
+async fn read_head(stream: &mut TcpStream) {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn a_request_without_a_response_closes_the_idle_connections() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let mut client = client("", &[]);
+    client.options.idle_connections_per_host = 2;
+    let serve_two = async {
+        let mut streams = [listener.accept().await.unwrap().0, listener.accept().await.unwrap().0];
+        for stream in &mut streams {
+            read_head(stream).await;
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+        }
+        streams
+    };
+    let request = || get(&client, &url, Scope::Standard);
+    let (first, second, mut streams) = tokio::join!(request(), request(), serve_two);
+    assert!(first.is_ok() && second.is_ok());
+
+    tokio::time::pause();
+    assert!(tokio::time::timeout(SILENCE_MIN, request()).await.is_err());
+    tokio::time::resume();
+    assert!(client.clients.lock().is_empty());
+    assert_eq!(client.discarded.load(Ordering::Relaxed), 1);
+    for stream in &mut streams {
+        // This returns when the client has closed the connection.
+        drop(stream.read_to_end(&mut Vec::new()).await);
+    }
 }

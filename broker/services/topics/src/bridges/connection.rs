@@ -254,7 +254,6 @@ impl RemoteConnection {
         let opening = async {
             let (host, port, is_tls) = parse_address(&bridge.address)?;
             let stream = rule.connect(&host, port).await.map_err(failed)?;
-            stream.set_nodelay(true)?;
             // Some sandboxes lack this option, and the bridge works without it.
             #[cfg(target_os = "linux")]
             drop(socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX));
