@@ -119,7 +119,7 @@ macro_rules! apis {
 apis! {
     Produce = 0, up to 9, flexible from 9: ProduceRequest => ProduceResponse;
     Fetch = 1, up to 12, flexible from 12: FetchRequest => FetchResponse;
-    ListOffsets = 2, up to 6, flexible from 6: ListOffsetsRequest => ListOffsetsResponse;
+    ListOffsets = 2, up to 7, flexible from 6: ListOffsetsRequest => ListOffsetsResponse;
     // Java's `describeCluster` can't ask for authorized operations in later versions, and needs DescribeCluster then.
     Metadata = 3, up to 10, flexible from 9: MetadataRequest => MetadataResponse;
     OffsetCommit = 8, up to 8, flexible from 8: OffsetCommitRequest => OffsetCommitResponse;

@@ -40,6 +40,18 @@ pub fn birth_topic(topic: &str) -> Option<String> {
     Some(format!("{NAMESPACE}/{group}/{birth}/{sender}"))
 }
 
+/// The topic of the data messages that follow a birth message on this topic. It is in the same partition.
+pub fn data_topic(topic: &str) -> Option<String> {
+    let (group, rest) = below_namespace(topic)?.split_once('/')?;
+    let (kind, sender) = rest.split_once('/')?;
+    let data = match kind {
+        "NBIRTH" => "NDATA",
+        "DBIRTH" => "DDATA",
+        _ => return None,
+    };
+    Some(format!("{NAMESPACE}/{group}/{data}/{sender}"))
+}
+
 fn below_namespace(topic: &str) -> Option<&str> {
     topic.strip_prefix(NAMESPACE)?.strip_prefix('/')
 }

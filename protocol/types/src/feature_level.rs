@@ -135,6 +135,10 @@ pub enum Feature {
     DateOrders,
     /// Routing endpoints can have any value of the options that replace `dataRules` and `timeRules`, such as `timeZone`.
     EndpointOptions,
+    /// A workflow's `smtp` connection can log in with OAuth, and an `oauth` connection can have a refresh token.
+    MailOAuth,
+    /// The key of an uploaded file has the characters outside ASCII unencoded.
+    UnicodeFileKeys,
 }
 
 impl Feature {
@@ -193,6 +197,8 @@ impl Feature {
             | Feature::StoredLosses
             | Feature::ExplicitAccess
             | Feature::EndpointOptions
+            | Feature::MailOAuth
+            | Feature::UnicodeFileKeys
             | Feature::DateOrders
             | Feature::WholeDeadLetters => 6,
         }

@@ -142,7 +142,7 @@ structs! {
     ListOffsetsPartition {
         partition_index: i32,
         current_leader_epoch: i32 [4..] = -1,
-        /// Milliseconds since 1970, or -1 for the end of the partition, or -2 for its start.
+        /// Milliseconds since 1970, or -1 for the end of the partition, -2 for its start, or -3 for its largest timestamp.
         timestamp: i64,
         max_num_offsets: i32 [0] = 1,
     }

@@ -66,6 +66,7 @@ const CONNECTION: Schema = object![
     Property::new("security", "`smtp`: `starttls`, `tls` or `none`.", TEXT),
     Property::new("username", "`smtp`: the user name.", TEXT),
     Property::new("password", "`smtp`: the password.", SECRET),
+    Property::new("oauth", "`smtp`: the `oauth` connection whose tokens replace the password.", TEXT),
     Property::new("from", "`smtp`: the sender of mails that name no sender.", TEXT),
     Property::new("authority", "`smtp`: the CA certificates to trust (PEM).", TEXT.pem()),
     Property::new(
@@ -84,6 +85,7 @@ const CONNECTION: Schema = object![
     Property::new("tokenUrl", "`oauth`: the token endpoint.", TEXT),
     Property::new("clientId", "`oauth`: the client ID.", TEXT),
     Property::new("clientSecret", "`oauth`: the client secret.", SECRET),
+    Property::new("refreshToken", "`oauth`: a user's refresh token.", SECRET),
     Property::new("scope", "`oauth`: the scope.", TEXT),
     Property::new("app", "`function`: the function app.", TEXT),
     Property::new("function", "`function`: a function with an HTTP trigger.", TEXT),

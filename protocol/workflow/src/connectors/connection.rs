@@ -22,7 +22,7 @@ pub enum ConnectionKind {
     Chat,
     /// Event Hubs and Service Bus.
     Stream,
-    /// Client credentials that stand in for a managed identity.
+    /// An OAuth client, for a managed identity or a mail server.
     OAuth,
     /// Any action, forwarded to a function.
     Function,
@@ -66,6 +66,9 @@ pub struct Smtp {
     pub username: String,
     /// The user's password.
     pub password: String,
+    /// The name of the app's `oauth` connection whose tokens replace the password. It is stored from feature level 6 on.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub oauth: String,
     /// The sender of mails that name none.
     pub from: String,
     /// The CA certificates to trust, in PEM. Empty for the system's CAs.
@@ -122,7 +125,7 @@ pub struct Stream {
     pub receive_from: String,
 }
 
-/// An OAuth 2.0 client that uses the client credentials grant.
+/// An OAuth 2.0 client that uses its client credentials, or a user's refresh token.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct OAuth {
@@ -132,7 +135,10 @@ pub struct OAuth {
     pub client_id: String,
     /// The client's secret.
     pub client_secret: String,
-    /// The scope to request. Empty for the action's audience followed by `/.default`.
+    /// A user's refresh token, or empty for the client credentials grant. It is stored from feature level 6 on.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub refresh_token: String,
+    /// The scope to request. Empty for the scope of the refresh token, or else for the audience followed by `/.default`.
     pub scope: String,
 }
 
@@ -160,8 +166,9 @@ const SMTP: &[Field] = &[
     Field::text("host", "The mail server.").required(),
     Field::new("port", FieldType::Integer, "The default is 587 for starttls, 465 for tls and 25 for none."),
     Field::text("security", "The encryption. The default is starttls.").one_of(&["starttls", "tls", "none"]),
-    Field::text("username", "The user to log in as."),
+    Field::text("username", "The user to log in as. With oauth, the default is the address in from."),
     Field::text("password", "The user's password.").secret(),
+    Field::text("oauth", "The name of an oauth connection of this app, to log in without a password."),
     Field::text("from", "The sender of mails that name no sender.").required(),
     Field::text("authority", "CA certificates in PEM, to trust instead of the system's CAs."),
 ];
@@ -182,7 +189,8 @@ const OAUTH: &[Field] = &[
     Field::text("tokenUrl", "The token endpoint.").required(),
     Field::text("clientId", "The client ID.").required(),
     Field::text("clientSecret", "The client secret.").required().secret(),
-    Field::text("scope", "The scope. The default is the action's audience followed by /.default."),
+    Field::text("refreshToken", "A user's refresh token, for a service such as Gmail.").secret(),
+    Field::text("scope", "The scope. The default follows the action's audience, or the refresh token."),
 ];
 const FUNCTION: &[Field] = &[
     Field::text("app", "The function app.").required(),
@@ -223,7 +231,7 @@ impl ConnectionKind {
             Self::Smtp => ("smtp", "Sends mails and approval requests through a mail server.", SMTP),
             Self::Chat => ("chat", "Posts Teams and Slack messages to incoming webhooks.", CHAT),
             Self::Stream => ("stream", "Uses the hub in place of Event Hubs or Service Bus.", STREAM),
-            Self::OAuth => ("oauth", "Gets tokens in place of a managed identity.", OAUTH),
+            Self::OAuth => ("oauth", "Gets tokens for a mail server, or in place of a managed identity.", OAUTH),
             Self::Function => ("function", "Forwards actions to a function of this hub.", FUNCTION),
             Self::Url => ("url", "Forwards actions to a URL.", URL),
             Self::Request => ("request", "Gives a trigger a URL that starts a run.", &[]),

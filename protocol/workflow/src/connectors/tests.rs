@@ -4,10 +4,10 @@ use super::*;
 
 /// The stored form of each kind, with every field set. All secrets contain `s3cret`.
 const STORED: [&str; 7] = [
-    r#"{"kind":"smtp","host":"h","port":25,"security":"starttls","username":"u","password":"s3cret","from":"a@b","authority":"pem"}"#,
+    r#"{"kind":"smtp","host":"h","port":25,"security":"starttls","username":"u","password":"s3cret","oauth":"o","from":"a@b","authority":"pem"}"#,
     r#"{"kind":"chat","url":"s3cret","channels":{"ops":"s3cret"},"format":"teams"}"#,
     r#"{"kind":"stream","stream":"alarms","receiveFrom":"orders"}"#,
-    r#"{"kind":"oauth","tokenUrl":"t","clientId":"c","clientSecret":"s3cret","scope":"s"}"#,
+    r#"{"kind":"oauth","tokenUrl":"t","clientId":"c","clientSecret":"s3cret","refreshToken":"s3cret","scope":"s"}"#,
     r#"{"kind":"function","app":"a","function":"f"}"#,
     r#"{"kind":"url","url":"s3cret","headers":{"x-key":"s3cret"}}"#,
     r#"{"kind":"request"}"#,
@@ -21,6 +21,17 @@ fn the_stored_form_is_pinned_and_secrets_are_not_shown() {
         assert_eq!((connection.kind(), serde_json::to_string(&connection).unwrap().as_str()), (kind, text));
         assert_eq!(json.as_object().unwrap().len(), kind.fields().len() + 1);
         assert!(!format!("{connection:?}").contains("s3cret"), "{text}");
+    }
+}
+
+#[test]
+fn a_connection_without_the_fields_of_level_6_keeps_its_stored_form() {
+    for text in [
+        r#"{"kind":"smtp","host":"h","port":25,"security":"tls","username":"u","password":"p","from":"a@b","authority":""}"#,
+        r#"{"kind":"oauth","tokenUrl":"t","clientId":"c","clientSecret":"s","scope":""}"#,
+    ] {
+        let connection: Connection = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_string(&connection).unwrap(), text);
     }
 }
 
