@@ -5,8 +5,11 @@
 //!
 //! Invariant: a page has every matching line from its oldest line on, so following [`Found::next`] returns each line once.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
-use std::io;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::PathBuf;
 
 use fleetline_types::utc::format_time;
@@ -202,45 +205,84 @@ impl<O: Copy> Matches<O> {
     }
 }
 
-/// The earliest and the latest time in each file that a search has read, with the file's size then. Later searches skip the files
-/// that can't contribute.
+/// A block ends with the line that makes it this large.
+const BLOCK_BYTES: usize = 64 << 10;
+
+/// Consecutive lines of a file, with their earliest and their latest time. Both are empty if no line has a time.
+#[derive(Debug)]
+struct Block {
+    bytes: Range<u64>,
+    earliest: String,
+    latest: String,
+}
+
+/// The blocks of each file that a search has read. A search reads only the blocks that can contribute, so all pages together read
+/// a file about twice.
 #[derive(Debug, Default)]
-pub(super) struct TimeRanges(HashMap<PathBuf, (u64, String, String)>);
+pub(super) struct TimeRanges {
+    files: HashMap<PathBuf, Vec<Block>>,
+}
 
 impl TimeRanges {
     /// Searches these files. It is fastest if newer files come first.
     pub(super) fn scan(&mut self, paths: &[PathBuf], mut matches: Matches) -> io::Result<Found> {
-        self.0.retain(|path, _| paths.contains(path));
+        self.files.retain(|path, _| paths.contains(path));
         for path in paths {
-            match self.scan_file(path, &mut matches) {
+            match File::open(path) {
+                Ok(file) => scan_file(file, self.files.entry(path.clone()).or_default(), &mut matches)?,
                 // The writer has deleted the oldest file meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                other => other?,
+                Err(error) => return Err(error),
             }
         }
         Ok(matches.finish())
     }
+}
 
-    fn scan_file(&mut self, path: &PathBuf, matches: &mut Matches) -> io::Result<()> {
-        if let Some((size, earliest, latest)) = self.0.get(path)
-            && (matches.is_too_old(latest) || *earliest > matches.until)
-            && *size == path.metadata()?.len()
-        {
+fn scan_file(mut file: impl Read + Seek, blocks: &mut Vec<Block>, matches: &mut Matches) -> io::Result<()> {
+    update_blocks(&mut file, blocks)?;
+    let mut bytes = Vec::new();
+    for block in blocks.iter().rev() {
+        if !matches.is_too_old(&block.latest) && block.earliest <= matches.until {
+            bytes.clear();
+            file.seek(SeekFrom::Start(block.bytes.start))?;
+            file.by_ref().take(block.bytes.end - block.bytes.start).read_to_end(&mut bytes)?;
+            String::from_utf8_lossy(&bytes).lines().rev().for_each(|line| matches.add((), line));
+        }
+    }
+    Ok(())
+}
+
+/// Extends the blocks to the end of the file.
+fn update_blocks(mut file: impl Read + Seek, blocks: &mut Vec<Block>) -> io::Result<()> {
+    let known = blocks.last().map_or(0, |last| last.bytes.end);
+    match file.seek(SeekFrom::End(0))?.cmp(&known) {
+        Ordering::Equal => return Ok(()),
+        Ordering::Less => blocks.clear(),
+        // The last block may be short, or end within a line.
+        Ordering::Greater => drop(blocks.pop()),
+    }
+    let mut start = file.seek(SeekFrom::Start(blocks.last().map_or(0, |last| last.bytes.end)))?;
+    let mut reader = BufReader::new(file);
+    let mut bytes = Vec::new();
+    loop {
+        bytes.clear();
+        reader.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut bytes)?;
+        if bytes.is_empty() {
             return Ok(());
         }
-        let bytes = std::fs::read(path)?;
+        reader.read_until(b'\n', &mut bytes)?;
         let text = String::from_utf8_lossy(&bytes);
-        let mut range: Option<(&str, &str)> = None;
-        for line in text.lines().rev() {
-            let Some(time) = time_of(line) else { continue };
-            range =
-                Some(range.map_or((time, time), |(earliest, latest)| (earliest.min(time), latest.max(time))));
-            matches.add((), line);
+        let times = || text.lines().filter_map(time_of);
+        let [earliest, latest] =
+            [times().min(), times().max()].map(|time| time.unwrap_or_default().to_owned());
+        let end = start + bytes.len() as u64;
+        blocks.push(Block { bytes: start..end, earliest, latest });
+        // The writer may be appending, and only the last block may end within a line.
+        if bytes.len() < BLOCK_BYTES || !bytes.ends_with(b"\n") {
+            return Ok(());
         }
-        let known =
-            |(earliest, latest): (&str, &str)| (bytes.len() as u64, earliest.to_owned(), latest.to_owned());
-        self.0.extend(range.map(|range| (path.clone(), known(range))));
-        Ok(())
+        start = end;
     }
 }
 
@@ -276,6 +318,66 @@ mod tests {
                 expected,
                 "{search}"
             );
+        }
+    }
+
+    /// A file in memory that counts the bytes that are read.
+    #[derive(Default)]
+    struct CountedFile {
+        content: io::Cursor<Vec<u8>>,
+        bytes_read: usize,
+    }
+
+    impl Read for CountedFile {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            self.content.read(buffer).inspect(|count| self.bytes_read += count)
+        }
+    }
+
+    impl Seek for CountedFile {
+        fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+            self.content.seek(to)
+        }
+    }
+
+    fn page(file: &mut CountedFile, blocks: &mut Vec<Block>, search: &Search) -> Found {
+        let mut matches = Matches::new(search.clone(), usize::MAX);
+        scan_file(file, blocks, &mut matches).unwrap();
+        matches.finish()
+    }
+
+    /// The file grows with each page, because reading the log is audited too.
+    #[test]
+    fn all_pages_together_read_a_growing_file_only_a_few_times() {
+        let lines: Vec<String> = (0..10_000).map(|time| line(time, &"x".repeat(300))).collect();
+        let (mut file, mut blocks) = (CountedFile::default(), Vec::new());
+        file.content.get_mut().extend((lines.join("\n") + "\n").bytes());
+        let mut search = Search { limit: 500, ..Search::default() };
+        let mut found = Vec::new();
+        loop {
+            let Found { lines, next } = page(&mut file, &mut blocks, &search);
+            found.splice(..0, lines);
+            file.content.get_mut().extend((line(20_000, "audit") + "\n").bytes());
+            search.before = next;
+            if search.before.is_none() {
+                break;
+            }
+        }
+        assert!(found == lines);
+        assert!(file.bytes_read < 4 * file.content.get_ref().len(), "{}", file.bytes_read);
+    }
+
+    #[test]
+    fn a_search_follows_a_completed_line_and_a_truncated_file() {
+        let (mut file, mut blocks) = (CountedFile::default(), Vec::new());
+        let search = Search { limit: 9, ..Search::default() };
+        let lines = [line(1, &"x".repeat(BLOCK_BYTES)), line(2, "a"), line(3, "b")];
+        let text = lines.join("\n") + "\n";
+        for (bytes, count) in
+            [(BLOCK_BYTES, 0), (text.len() - 5, 2), (text.len(), 3), (lines[0].len() + 1, 1)]
+        {
+            *file.content.get_mut() = text.as_bytes()[..bytes].to_vec();
+            assert!(page(&mut file, &mut blocks, &search).lines == lines[..count], "{bytes}");
         }
     }
 
