@@ -168,6 +168,22 @@ impl BatchBuilder {
         Ok(())
     }
 
+    /// Why [`BatchBuilder::push`] has refused a record, for a producer whose records must all be in one batch.
+    pub fn describe(&self, error: PushError) -> String {
+        match error {
+            PushError::Full if self.count == RECORDS_MAX => {
+                format!("a batch can have at most {RECORDS_MAX} records: send smaller batches")
+            }
+            PushError::Full => {
+                format!(
+                    "a batch can have at most {} bytes in its stored form: send smaller batches",
+                    self.bytes_max
+                )
+            }
+            error => error.to_string(),
+        }
+    }
+
     /// Ends the batch; `None` when it has no records. The builder is empty then.
     pub fn finish(&mut self, producer: Producer, compression: Compression) -> Option<Bytes> {
         if self.count == 0 {

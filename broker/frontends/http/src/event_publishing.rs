@@ -169,9 +169,11 @@ impl Target {
             let by_key =
                 || (!event.key.is_empty()).then(|| self.key_hash.partition(&event.key, self.partitions).0);
             let builder = builders.entry(index.or_else(by_key).unwrap_or(any));
-            self.push(builder.or_insert_with(|| BatchBuilder::new(BATCH_BYTES_MAX)), event, now).map_err(
-                |error| RestError::coded(ErrorCode::MessageTooLarge, format!("event {position}: {error}")),
-            )?;
+            let builder = builder.or_insert_with(|| BatchBuilder::new(BATCH_BYTES_MAX));
+            self.push(builder, event, now).map_err(|error| {
+                let text = format!("event {position}: {}", builder.describe(error));
+                RestError::coded(ErrorCode::MessageTooLarge, text)
+            })?;
         }
         let mut appends = Vec::new();
         for (index, mut builder) in builders {

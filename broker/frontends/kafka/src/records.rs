@@ -106,7 +106,7 @@ pub(crate) fn to_stored(
             properties: &properties,
             body: record.value.unwrap_or_default(),
         });
-        pushed.map_err(|error| Refusal::new(ErrorCode::MESSAGE_TOO_LARGE, error.to_string()))?;
+        pushed.map_err(|error| Refusal::new(ErrorCode::MESSAGE_TOO_LARGE, builder.describe(error)))?;
     }
     // A producer that compresses expects to save disk space.
     let is_plain = batch.compression() == fleetline_kafka::Compression::None;

@@ -320,7 +320,9 @@ fn push(builder: &mut BatchBuilder, waiting: &Waiting, now: TimestampMs, texts: 
             properties: &properties,
             body: &incoming.body,
         };
-        builder.push(&record).map_err(|error| Error::new(condition::MESSAGE_SIZE_EXCEEDED, error.to_string()))
+        builder
+            .push(&record)
+            .map_err(|error| Error::new(condition::MESSAGE_SIZE_EXCEEDED, builder.describe(error)))
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleetline_batch::limits::PROPERTIES_MAX;
+use fleetline_batch::limits::{PROPERTIES_MAX, RECORDS_MAX};
 use fleetline_batch::{BatchBuilder, Producer, RecordRef};
 use fleetline_hub::memory::Fate;
 use fleetline_hub::stream::HubError;
@@ -113,6 +113,19 @@ async fn a_bad_request_stores_nothing() {
         let header = client.send_as(version, request).await;
         assert_eq!(client.produced(&header).await.error_code, code);
     }
+    assert!(world.bodies(FIRST).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_with_too_many_records_is_refused_with_the_limit() {
+    let world = World::new();
+    let mut client = world.client("service").await;
+    let records: Vec<Fetched> =
+        (0..=i64::from(RECORDS_MAX)).map(|offset| Fetched { offset, ..Fetched::default() }).collect();
+    let response = client.produce(HUB, encoded(&records, Compression::None)).await;
+    assert_eq!(response.error_code, ErrorCode::MESSAGE_TOO_LARGE);
+    let text = response.error_message.unwrap();
+    assert!(text.contains("at most 131072 records"), "{text}");
     assert!(world.bodies(FIRST).is_empty());
 }
 
