@@ -3,6 +3,7 @@
 pub mod body;
 pub mod dispatch;
 mod error;
+pub mod lingering_close;
 pub mod mount;
 pub mod range;
 pub mod reply;

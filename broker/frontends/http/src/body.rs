@@ -35,8 +35,8 @@ pub(super) async fn reserve(
     Err(HubError::Busy { reason: "the node is short of memory".to_owned(), retry_after_ms: 1000 }.into())
 }
 
-/// Discards what a client is still sending, within limits. A client that is disconnected while it sends doesn't see the
-/// response.
+/// Discards what a client is still sending, within limits. Its retry can then use the same connection, which saves the memory
+/// of a TLS handshake.
 async fn drain(mut body: Incoming) {
     let all = async {
         let mut left = DRAIN_MAX;
@@ -48,7 +48,7 @@ async fn drain(mut body: Incoming) {
             left -= bytes;
         }
     };
-    // A slower client doesn't get the response.
+    // The connection of a slower client is closed after the response.
     drop(tokio::time::timeout(DRAIN_TIME, all).await);
 }
 
@@ -58,7 +58,6 @@ pub(super) async fn read(mut body: Incoming, limit: usize, time: Duration) -> Re
     match result {
         Ok(bytes) => Ok(bytes),
         Err(BodyError::TooLarge { .. }) => {
-            drain(body).await;
             Err(RestError::too_large(format!("body is larger than {limit} bytes")))
         }
         Err(BodyError::Unreadable(error)) => Err(RestError::invalid(format!("body can't be read: {error}"))),

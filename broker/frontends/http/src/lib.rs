@@ -57,6 +57,7 @@ use fleetline_access::http_request::{self, Origin, RequestId};
 use fleetline_access::networks::Networks;
 use fleetline_access::route::{self, Query};
 use fleetline_hub::devices::DeviceGateway;
+use fleetline_hub::http::lingering_close;
 use fleetline_hub::http::mount::Unencrypted;
 use fleetline_hub::http::rest::{InputCheck, RestError};
 use fleetline_hub::traces;
@@ -177,6 +178,7 @@ async fn serve_connection<I>(
     let limits = context.limits.clone();
     let address = peer.address;
     let (io, asked) = timeouts::wrap(io, peer.clone(), limits.head_timeout);
+    let (io, unread) = lingering_close::wrap(io);
     let (io, cased) = response_header_case::wrap(io);
     let turn = context.gateway.connections.closing().turn();
     let answer = move |mut request: Request<Incoming>| {
@@ -191,13 +193,16 @@ async fn serve_connection<I>(
         let context = context.clone();
         let asked = asked.clone();
         let cased = cased.clone();
+        let unread = unread.clone();
         let peer = identify(&context, &peer, &request);
         async move {
             let span = span_of(&request);
             let has_body = !hyper::body::Body::is_end_stream(request.body());
             let responding = std::pin::pin!(respond(context, peer, request).instrument(span.clone()));
             let (response, was_read) = fleetline_hub::http::body::was_read_by(responding).await;
-            if has_body && !was_read {
+            let is_unread = has_body && !was_read;
+            unread.set(is_unread);
+            if is_unread {
                 // hyper closes a connection whose request body was dropped before it arrived. It must notice that before
                 // it writes the response, so that it adds `Connection: close`. Otherwise the client's next request is lost.
                 tokio::task::yield_now().await;

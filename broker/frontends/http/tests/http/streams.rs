@@ -5,7 +5,9 @@ use std::sync::Arc;
 use fleetline_devices::EventRow;
 use fleetline_http_front::StreamsApi;
 use serde_json::json;
+use tokio::io::AsyncWriteExt;
 
+use crate::integration::client::read_reply;
 use crate::integration::world::{POLICY_KEY, World};
 
 const ALARMS: &str = "/hub/streams/alarms";
@@ -127,5 +129,26 @@ async fn only_a_patch_keeps_the_compaction() {
             is_compacted,
             "{method} {body}"
         );
+    }
+}
+
+/// Like Python's client, this client reads nothing until it has sent the whole body.
+#[tokio::test(start_paused = true)]
+async fn a_refusal_reaches_a_client_that_is_still_sending() {
+    let world = world();
+    let body = "x".repeat(5 << 20);
+    let sized = format!("content-length: {}\r\n\r\n{body}", body.len());
+    let chunked = format!("transfer-encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len());
+    let owner = world.policy("iothubowner");
+    for (path, login, status) in
+        [(ALARMS, owner.as_str(), 413), ("/devices/d", owner.as_str(), 413), (ALARMS, "accept: */*", 401)]
+    {
+        for rest in [&sized, &chunked] {
+            let mut client = world.connect();
+            let request = format!("PUT {path} HTTP/1.1\r\nhost: hub.example\r\n{login}\r\n{rest}");
+            client.io.write_all(request.as_bytes()).await.unwrap();
+            let reply = read_reply(&mut client.io, false).await;
+            assert_eq!((reply.status, reply.header("connection")), (status, Some("close")), "{path}");
+        }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use fleetline_access::route::Query;
 use fleetline_hub::http::body::{self, BodyError};
+use fleetline_hub::http::lingering_close;
 use fleetline_hub::http::mount::Body;
 use fleetline_hub::http::reply::{JSON, full, text};
 use http::{Request, Response, StatusCode};
@@ -92,9 +93,14 @@ impl Server {
     }
 
     async fn serve(self: Arc<Self>, stream: TcpStream) {
+        let (stream, unread) = lingering_close::wrap(stream);
         let service = service_fn(move |request| {
-            let server = self.clone();
-            async move { Ok::<_, Infallible>(server.answer(request).await) }
+            let (server, unread) = (self.clone(), unread.clone());
+            async move {
+                let (response, was_read) = body::was_read_by(std::pin::pin!(server.answer(request))).await;
+                unread.set(!was_read);
+                Ok::<_, Infallible>(response)
+            }
         });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT);
