@@ -197,6 +197,8 @@ impl NodeDevices {
         let settings = settings_of(&state, &hub_name::name(&state, &self.config), &names);
         let mut known = self.settings.write();
         *known = Arc::new(settings.after(&known));
+        drop(known);
+        self.connections.limiter().apply(self);
     }
 
     async fn follow_leaders(self: Arc<Self>) {

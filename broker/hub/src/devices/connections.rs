@@ -441,7 +441,7 @@ impl Connections {
     }
 
     /// The rate limiter.
-    pub(crate) fn limiter(&self) -> &Arc<Limiter> {
+    pub fn limiter(&self) -> &Arc<Limiter> {
         &self.limiter
     }
 

@@ -5,6 +5,8 @@
 //! connections of a device on this node share one [`DeviceUsage`], which outlives them until its allowance has
 //! refilled.
 //!
+//! A node applies a changed setting as soon as it knows the change ([`Limiter::apply`]).
+//!
 //! Each node gets a share of the hub's limit in proportion to its recent use. [`Limiter::follow`] asks the other nodes
 //! for their use every second.
 //!
@@ -21,6 +23,7 @@ use std::time::Duration;
 
 use fleetline_settings::definitions::limits::{LIMITS, Limits, Rates};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::fair_queue::DeviceShare;
@@ -28,7 +31,7 @@ use super::hub::{DeviceHub, GatewayCall};
 
 /// A device can use this much time's allowance at once.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
-/// How often the limits and this node's share are updated.
+/// How often this node's share is updated.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same interval while there are no limits.
 const IDLE_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
@@ -112,6 +115,10 @@ pub struct Limiter {
     counts: [AtomicU64; 3],
     /// The recent use per second.
     lately: Mutex<[u64; 3]>,
+    /// The recent use of the other nodes. Its lock also orders the calls of [`Limiter::apply`].
+    others: Mutex<Vec<[u64; 3]>>,
+    /// Ends the idle interval.
+    turned_on: Notify,
 }
 
 impl Default for Limiter {
@@ -124,6 +131,8 @@ impl Default for Limiter {
             total: Buckets::default(),
             counts: Default::default(),
             lately: Mutex::default(),
+            others: Mutex::default(),
+            turned_on: Notify::new(),
         }
     }
 }
@@ -134,7 +143,7 @@ impl Limiter {
     }
 
     /// Whether there are any limits.
-    pub(crate) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
 
@@ -154,7 +163,17 @@ impl Limiter {
         *self.lately.lock()
     }
 
-    /// Applies changes of the setting, and updates this node's share of the hub's limits. Runs until the node stops.
+    /// Applies the current setting. The node calls this whenever its settings change.
+    pub fn apply(&self, hub: &dyn DeviceHub) {
+        let others = self.others.lock();
+        let (was_on, used) = (self.is_on(), self.lately());
+        self.set(hub.settings().get(&LIMITS), |kind, total| part(total, used[kind as usize], &others, kind));
+        if self.is_on() && !was_on {
+            self.turned_on.notify_one();
+        }
+    }
+
+    /// Updates this node's share of the hub's limits. Runs until the node stops.
     pub(crate) async fn follow(self: Arc<Self>, hub: Arc<dyn DeviceHub>) {
         let mut before = (Instant::now(), [0; 3]);
         loop {
@@ -166,8 +185,13 @@ impl Limiter {
             *self.lately.lock() = used;
             let others =
                 if limits.hub == Rates::default() { Vec::new() } else { used_elsewhere(hub.as_ref()).await };
-            self.set(&limits, |kind, total| part(total, used[kind as usize], &others, kind));
-            sleep(if self.is_on() { UPDATE_INTERVAL } else { IDLE_UPDATE_INTERVAL }).await;
+            *self.others.lock() = others;
+            self.apply(hub.as_ref());
+            tokio::select! {
+                biased;
+                () = self.turned_on.notified() => {}
+                () = sleep(if self.is_on() { UPDATE_INTERVAL } else { IDLE_UPDATE_INTERVAL }) => {}
+            }
         }
     }
 }

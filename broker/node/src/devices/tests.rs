@@ -234,3 +234,15 @@ async fn direct_methods_leave_room_for_heartbeats() {
         assert_eq!((count(MethodAnswer::TIMED_OUT), count(MethodAnswer::BUSY)), (8, 8));
     }
 }
+
+#[tokio::test]
+async fn a_rate_limit_applies_before_its_request_returns() {
+    let network = MemNetwork::new(MemOptions::default());
+    let (nodes, _groups) = three_voters(&network).await;
+    let (devices, _) = start_leader(&nodes[0]).await;
+    for (value, is_on) in [(r#"{"device":{"messages":1}}"#, true), ("{}", false)] {
+        let version = devices.control.view().hub_version("limits");
+        devices.put_setting("limits", value.into(), version).await.unwrap();
+        assert_eq!(devices.connections.limiter().is_on(), is_on);
+    }
+}
