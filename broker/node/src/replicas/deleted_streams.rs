@@ -11,10 +11,13 @@ use fleetline_cluster::Placement;
 use fleetline_state::KeyKind;
 use fleetline_types::streams::StreamCatalog;
 use fleetline_types::{GroupId, PartitionId};
-use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
 
 use super::LocalReplicas;
 use crate::error::NodeError;
+
+/// Each removal blocks a thread while it flushes the state store. Concurrent removals share that flush.
+const REMOVALS_MAX: usize = 8;
 
 impl LocalReplicas {
     /// Deletes the replicas of deleted streams, whether they run or not.
@@ -36,7 +39,10 @@ impl LocalReplicas {
             partition.stream_number().is_some_and(|number| catalog.is_deleted(number))
                 && !placements.contains_key(partition)
         });
-        try_join_all(deleted.into_iter().map(|partition| self.remove_deleted(partition))).await.map(drop)
+        stream::iter(deleted)
+            .map(Ok)
+            .try_for_each_concurrent(REMOVALS_MAX, |partition| self.remove_deleted(partition))
+            .await
     }
 
     async fn remove_deleted(&self, partition: PartitionId) -> Result<(), NodeError> {
@@ -78,11 +84,11 @@ mod tests {
     use super::super::test_kit::start;
     use super::*;
 
-    /// A node with running replicas of the streams 0 and 1.
-    async fn node_with_streams(network: &MemNetwork) -> (Arc<LocalReplicas>, StreamCatalog) {
+    /// A node with running replicas of the streams 0 and 1. Stream 0 has this many partitions.
+    async fn node_with_streams(network: &MemNetwork, partitions: u32) -> (Arc<LocalReplicas>, StreamCatalog) {
         let hosting = start(network, 1).await.0;
         let mut catalog = StreamCatalog::default();
-        catalog.add("old", 2, StreamRetention::default()).unwrap();
+        catalog.add("old", partitions, StreamRetention::default()).unwrap();
         catalog.add("kept", 1, StreamRetention::default()).unwrap();
         let placement = Placement { replicas: vec![NodeId(1)], leaving: Vec::new(), epoch: 1, reached: 0 };
         let placements = catalog.partitions().map(|partition| (partition, placement.clone())).collect();
@@ -107,7 +113,7 @@ mod tests {
     #[tokio::test]
     async fn only_the_replicas_of_deleted_streams_are_removed() {
         let network = MemNetwork::new(MemOptions::default());
-        let (hosting, mut catalog) = node_with_streams(&network).await;
+        let (hosting, mut catalog) = node_with_streams(&network, 2).await;
         let mut behind = StreamCatalog::default();
         behind.add("old", 2, StreamRetention::default()).unwrap();
         hosting.remove_deleted_streams(&behind, &BTreeMap::new()).await.unwrap();
@@ -125,9 +131,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn only_a_few_replicas_are_removed_at_a_time() {
+        let network = MemNetwork::new(MemOptions::default());
+        let (hosting, mut catalog) = node_with_streams(&network, 30).await;
+        catalog.remove("old").unwrap();
+        let placements = BTreeMap::new();
+        let mut removal = Box::pin(hosting.remove_deleted_streams(&catalog, &placements));
+        assert!(futures::poll!(&mut removal).is_pending());
+        let begun = 31 - hosting.all().len();
+        assert!((1..=REMOVALS_MAX).contains(&begun), "{begun}");
+        removal.await.unwrap();
+        assert_eq!(hosting.all().len(), 1);
+    }
+
+    #[tokio::test]
     async fn a_replica_stays_until_the_log_removes_its_placement() {
         let network = MemNetwork::new(MemOptions::default());
-        let (hosting, mut catalog) = node_with_streams(&network).await;
+        let (hosting, mut catalog) = node_with_streams(&network, 2).await;
         let placements: BTreeMap<_, _> =
             catalog.partitions().map(|partition| (partition, Placement::default())).collect();
         catalog.remove("old").unwrap();
@@ -138,7 +158,7 @@ mod tests {
     #[tokio::test]
     async fn an_interrupted_removal_is_finished() {
         let network = MemNetwork::new(MemOptions::default());
-        let (hosting, mut catalog) = node_with_streams(&network).await;
+        let (hosting, mut catalog) = node_with_streams(&network, 2).await;
         catalog.remove("old").unwrap();
         let partition = PartitionId::of_stream(0, 1);
         stop(&hosting, partition).await;
