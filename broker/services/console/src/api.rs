@@ -10,7 +10,6 @@ pub(crate) mod record;
 pub(crate) mod records;
 pub(crate) mod sign_in;
 pub(crate) mod status;
-pub(crate) mod telemetry;
 pub(crate) mod twins;
 
 use fleetline_access::console_token::ConsoleSession;

@@ -52,9 +52,6 @@ pub const TELEMETRY_MAX: usize = 500;
 /// Records in one answer if the request has no `limit`.
 pub const TELEMETRY_DEFAULT: usize = 100;
 
-/// Records in one backward step of the scan for a device's telemetry.
-pub const SCAN_STEP_RECORDS: u64 = 4_096;
-
 /// Records that one scan reads.
 pub const SCAN_RECORDS_MAX: u64 = 65_536;
 

@@ -127,9 +127,6 @@ const ROUTES: &[Endpoint] = &[
         .audited(Kind::Devices, "change twin"),
         |r| json(api::twins::change(r.console, r.session, r.call)),
     ),
-    events("GET /console/api/devices/{device}/telemetry", "Get a device's recent telemetry", |r| {
-        json(api::telemetry::get(r.console, r.call))
-    }),
     Endpoint(Route::public("GET /console/api/sign-in", "Get the OIDC provider"), |r| {
         json(async move { Ok(api::sign_in::provider(r.console)) })
     }),

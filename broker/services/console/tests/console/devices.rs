@@ -78,10 +78,6 @@ async fn limited_policies() {
         async move { world.ask("service", Method::GET, path, "").await.0 }
     };
     assert_eq!((status("devices/plane-1").await, status("devices/boat-1").await), (200, 403));
-    assert_eq!(
-        (status("devices/plane-1/telemetry").await, status("devices/boat-1/telemetry").await),
-        (200, 403)
-    );
     let change = r#"{"desired":{"a":1}}"#;
     assert_eq!(world.ask("service", Method::PATCH, "devices/plane-1/twin", change).await.0, 200);
     assert_eq!(world.ask("service", Method::PATCH, "devices/boat-1/twin", change).await.0, 403);

@@ -148,8 +148,6 @@ async fn keys_are_no_devices() {
     assert_eq!((&rows[0]["device"], &rows[0]["key"]), (&json!(null), &json!(plane)));
     world.store(partition, &[(&plane, br#"{"lat":46,"lon":6}"#)]);
     assert_eq!(next(&mut world, "positions").await["rows"][0][1], json!(46.0), "its first position");
-    let answer = world.get(&format!("devices/{plane}/telemetry")).await;
-    assert_eq!(answer["records"].as_array().unwrap().len(), 1, "{answer}");
     feed.abort();
 }
 

@@ -10,5 +10,4 @@ mod records;
 mod routes;
 mod sign_in;
 mod status;
-mod telemetry;
 mod world;

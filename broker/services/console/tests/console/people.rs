@@ -54,7 +54,7 @@ async fn roles() {
             (&session["policy"], &session["role"]),
             (&"anna@example.com (248289)".into(), &role.into())
         );
-        for path in ["status", "devices/plane", "devices/plane/telemetry", "functions", "positions"] {
+        for path in ["status", "devices/plane", "newest-records", "functions", "positions"] {
             assert_eq!(ask(&world, Method::GET, path, token, &Value::Null).await.0, 200, "{role} {path}");
         }
         let (status, answer) = ask(&world, Method::PATCH, "devices/plane/twin", token, &change).await;

@@ -157,7 +157,6 @@ async fn lost_records_hide_no_others() {
         world.hub.lose_records(partition.0, lost);
     }
     assert_eq!(bodies(&world.get(&format!("records?partition={}", partition.0)).await), [0, 1, 8, 9]);
-    assert_eq!(bodies(&world.get("devices/plane/telemetry").await), [9, 8, 1, 0]);
     for limit in [1, 3, 20] {
         assert_eq!(newest(&world, &format!("limit={limit}")).await, [9, 8, 1, 0], "{limit}");
     }
@@ -201,4 +200,12 @@ async fn the_original_text_reveals_no_hidden_secret() {
     });
     let page = world.get("newest-records").await.to_string();
     assert!(page.contains("anna") && !page.contains("hunter2"), "{page}");
+}
+
+#[tokio::test]
+async fn a_json_body_keeps_its_text() {
+    let world = World::new();
+    let text = r#"{"z": 1.10, "a": 123456789012345678901234567890}"#;
+    world.store(PartitionId(0), &[("plane", text.as_bytes())]);
+    assert_eq!(world.get("newest-records").await["records"][0]["text"], text);
 }

@@ -19,7 +19,7 @@ async fn every_query_needs_a_token() {
         (Method::GET, "devices"),
         (Method::GET, "devices/plane"),
         (Method::PATCH, "devices/plane/twin"),
-        (Method::GET, "devices/plane/telemetry"),
+        (Method::GET, "newest-records"),
         (Method::GET, "no-such-thing"),
     ];
     for (method, path) in queries {
@@ -92,7 +92,7 @@ async fn rights_decide() {
         ("devices", Method::GET, "", [200, 200, 403]),
         ("devices/plane", Method::GET, "", [200, 200, 403]),
         ("devices/plane/twin", Method::PATCH, change, [200, 403, 403]),
-        ("devices/plane/telemetry", Method::GET, "", [200, 403, 403]),
+        ("newest-records", Method::GET, "", [200, 403, 403]),
         ("negotiate", Method::POST, "", [200, 403, 403]),
         ("positions", Method::GET, "", [200, 403, 403]),
         ("functions", Method::GET, "", [200, 200, 403]),

@@ -164,11 +164,7 @@ impl World {
 
     /// Stores one batch in one partition: records of these devices with these bodies.
     pub fn store(&self, partition: PartitionId, records: &[(&str, &[u8])]) {
-        self.store_for(partition, endpoints::TELEMETRY, records);
-    }
-
-    pub fn store_for(&self, partition: PartitionId, endpoints: u64, records: &[(&str, &[u8])]) {
-        self.store_by(Some("s"), partition, endpoints, records);
+        self.store_by(Some("s"), partition, endpoints::TELEMETRY, records);
     }
 
     /// `proof`: the authentication method of the devices. Without it, their ids are keys that a back end has chosen.
