@@ -71,6 +71,17 @@ pub struct RawSetting {
     pub value: Bytes,
 }
 
+/// The room that the nodes' memory limits leave for named streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryRoom {
+    /// The most partitions of all named streams together.
+    pub partitions: u32,
+    /// The node with the smallest limit.
+    pub node: NodeId,
+    /// The limit of that node.
+    pub limit_bytes: u64,
+}
+
 /// Answers calls from the same service on other nodes.
 #[async_trait]
 pub trait ServiceCallHandler: Send + Sync + 'static {
@@ -89,6 +100,11 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// A partition's end offset if this is the hub's only node. Only then is the local value certain to be current.
     fn end_if_alone(&self, _partition: PartitionId) -> Option<Offset> {
+        None
+    }
+
+    /// The room that the nodes' memory limits leave for named streams. `None` if no node has a limit.
+    fn memory_room(&self) -> Option<MemoryRoom> {
         None
     }
 

@@ -161,6 +161,8 @@ pub struct MemoryHub {
     pub release: Mutex<Release>,
     /// The retention time and size that the metadata reports. Nothing is deleted because of them.
     pub reported_retention: Mutex<Option<(u64, u64)>>,
+    /// The room for named streams that the nodes report.
+    pub memory_room: Mutex<Option<crate::cluster::MemoryRoom>>,
     /// The request counters.
     pub counts: Counts,
 }
@@ -221,6 +223,7 @@ impl MemoryHub {
             audit: Mutex::default(),
             release: Mutex::new(Release { level: FEATURE_LEVEL, ..Release::default() }),
             reported_retention: Mutex::default(),
+            memory_room: Mutex::default(),
             counts: Counts::default(),
         };
         hub.control.lock().settings.feature_level = FEATURE_LEVEL;

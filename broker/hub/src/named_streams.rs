@@ -15,7 +15,7 @@ use fleetline_types::{Offset, PartitionId};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, MemoryRoom};
 use crate::settings::HubSettings;
 use crate::stream::{Hub, HubError};
 
@@ -187,6 +187,34 @@ pub fn check_not_reserved(settings: &HubSettings, name: &str) -> Result<(), Stre
     )))
 }
 
+/// Adds a stream to a catalog, if its partitions fit into the nodes' memory. The stream of the built-in endpoint is always added,
+/// because routes wait for it.
+///
+/// # Errors
+/// Those of [`StreamCatalog::add`], and `Limit`. The catalog is then unchanged.
+pub fn add_within(
+    catalog: &mut StreamCatalog,
+    room: Option<MemoryRoom>,
+    name: &str,
+    partitions: u32,
+    retention: StreamRetention,
+) -> Result<NamedStream, StreamError> {
+    let used: u32 = catalog.iter().map(|stream| stream.partitions).sum();
+    let mut larger = catalog.clone();
+    let stream = larger.add(name, partitions, retention)?;
+    if let Some(room) = room.filter(|room| used + partitions > room.partitions && name != BUILT_IN_STREAM) {
+        return Err(StreamError::Limit(format!(
+            "node {} has a memory limit of {} MiB, so all streams together can have {} partitions, and {used} are in use: \
+             choose fewer partitions, delete a stream, or raise the memory limit",
+            room.node.0,
+            room.limit_bytes >> 20,
+            room.partitions,
+        )));
+    }
+    *catalog = larger;
+    Ok(stream)
+}
+
 /// Checks what [`create`] would check, and changes nothing.
 ///
 /// # Errors
@@ -198,14 +226,15 @@ pub fn check_new(
     retention: StreamRetention,
 ) -> Result<(), ChangeError> {
     check_not_reserved(&cluster.devices().settings(), name)?;
-    StreamCatalog::clone(&cluster.hub().streams()).add(name, partitions, retention)?;
+    let mut catalog = StreamCatalog::clone(&cluster.hub().streams());
+    add_within(&mut catalog, cluster.memory_room(), name, partitions, retention)?;
     Ok(())
 }
 
 /// Creates a stream. Its partitions get leaders shortly afterwards: see [`wait_until_ready`].
 ///
 /// # Errors
-/// The name is taken or reserved, a value is invalid, or the control group fails.
+/// The name is taken or reserved, a value is invalid, the hub has no room, or the control group fails.
 pub async fn create(
     cluster: &dyn Cluster,
     name: &str,
@@ -228,7 +257,7 @@ pub async fn create_configured(
 ) -> Result<NamedStream, ChangeError> {
     let add = |catalog: &mut StreamCatalog| {
         check_not_reserved(&cluster.devices().settings(), name)?;
-        let stream = catalog.add(name, partitions, retention)?;
+        let stream = add_within(catalog, cluster.memory_room(), name, partitions, retention)?;
         catalog.set_configs(name, configs.clone())?;
         Ok(stream)
     };

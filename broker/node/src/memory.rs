@@ -6,11 +6,13 @@
 //! - `cgroup`: reads the limit of the container or service
 //! - `sizes`: derives the memory pool and every other cache, queue and window from the limit
 //! - `pressure`: measures the usage
+//! - `stream_room`: limits the partitions of new streams
 //! - `throttle`: slows producers and consumers down near the limit
 
 mod cgroup;
 pub(crate) mod pressure;
 pub(crate) mod sizes;
+pub(crate) mod stream_room;
 pub(crate) mod throttle;
 
 use fleetline_config::{ByteSize, Given, NodeConfig};
@@ -33,9 +35,9 @@ pub fn cgroup_memory_limit() -> Option<u64> {
     cgroup::memory_limit()
 }
 
-/// The number of runtime threads, if the control group's memory limit allows fewer than one per core.
-pub fn threads_for_memory() -> Option<usize> {
-    let allowed = sizes::threads(cgroup::memory_limit()?);
+/// The number of runtime threads, if a memory limit of so many bytes allows fewer than one per core.
+pub fn threads_for_memory(limit: u64) -> Option<usize> {
+    let allowed = sizes::threads(limit);
     let is_chosen = std::env::var_os("TOKIO_WORKER_THREADS").is_some();
     (!is_chosen && allowed < std::thread::available_parallelism().ok()?.get()).then_some(allowed)
 }

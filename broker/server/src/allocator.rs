@@ -17,20 +17,24 @@ const AMPLE_BYTES: u64 = 512 << 20;
 /// largest burst alive, and each of them keeps the buffers of its last reads.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(20);
 
-fn is_limit_small() -> bool {
-    fleetline_node::cgroup_memory_limit().is_some_and(|limit| limit < AMPLE_BYTES)
+fn is_small(limit: Option<u64>) -> bool {
+    limit.is_some_and(|limit| limit < AMPLE_BYTES)
 }
 
-/// Makes idle blocking threads end soon. A limit on their number would let long calls delay the reads of Raft.
-pub fn fit_threads_to_memory_limit(runtime: &mut tokio::runtime::Builder) {
-    if is_limit_small() {
+/// Limits the worker threads, and makes idle blocking threads end soon. A limit on the number of blocking threads would let long
+/// calls delay the reads of Raft.
+pub fn fit_threads_to_memory_limit(runtime: &mut tokio::runtime::Builder, limit: Option<u64>) {
+    if let Some(count) = limit.and_then(fleetline_node::threads_for_memory) {
+        runtime.worker_threads(count);
+    }
+    if is_small(limit) {
         runtime.thread_keep_alive(THREAD_KEEP_ALIVE);
     }
 }
 
 /// Must be called before the process reads input or starts threads.
-pub fn fit_to_memory_limit() {
-    if !is_limit_small() || env::var_os(PURGE_DELAY).is_some() {
+pub fn fit_to_memory_limit(limit: Option<u64>) {
+    if !is_small(limit) || env::var_os(PURGE_DELAY).is_some() {
         return;
     }
     let error = environment::restart_with(&[(PURGE_DELAY.to_owned(), Some("0".to_owned()))]);

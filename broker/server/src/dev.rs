@@ -22,7 +22,7 @@ pub struct DevArgs {
     #[arg(long, value_name = "IP")]
     bind: Option<IpAddr>,
     #[command(flatten)]
-    node: ServeArgs,
+    pub node: ServeArgs,
 }
 
 fn hide_cluster_flag(flag: clap::Arg) -> clap::Arg {

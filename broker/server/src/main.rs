@@ -181,9 +181,16 @@ fn main() -> ExitCode {
     }
     // A node would keep the definitions for as long as it runs.
     drop(root);
-    let is_node = matches!(arguments.command, Command::Serve(_) | Command::Dev(_));
+    let node = match &arguments.command {
+        Command::Serve(args) => Some(&**args),
+        Command::Dev(args) => Some(&args.node),
+        _ => None,
+    };
+    let is_node = node.is_some();
+    let memory_limit =
+        node.and_then(serve::ServeArgs::memory_limit).or_else(fleetline_node::cgroup_memory_limit);
     if is_node {
-        allocator::fit_to_memory_limit();
+        allocator::fit_to_memory_limit(memory_limit);
     }
     // Disable transparent huge pages, like `MIMALLOC_ALLOW_THP=0`. Each Raft group has large queues that are mostly
     // untouched, and each touch would cost 2 MiB. If the system forbids this, the process only uses more memory.
@@ -194,10 +201,7 @@ fn main() -> ExitCode {
         return ExitCode::from(1);
     }
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if let Some(count) = fleetline_node::threads_for_memory() {
-        builder.worker_threads(count);
-    }
-    allocator::fit_threads_to_memory_limit(&mut builder);
+    allocator::fit_threads_to_memory_limit(&mut builder, memory_limit);
     let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

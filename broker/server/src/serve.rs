@@ -137,6 +137,14 @@ impl ServeArgs {
         config.map_err(|errors| CliError::Usage(format!("configuration:\n{errors}")))
     }
 
+    /// The option `memory_limit` in bytes, if it is set. An invalid configuration gets its error later.
+    pub fn memory_limit(&self) -> Option<u64> {
+        // A pipe can be read only once, and the node needs its content.
+        let file = self.config.as_deref().filter(|file| file.is_file());
+        let (config, _) = NodeConfig::read(file, fleetline_saved::variables("FLEETLINE_").ok()?).ok()?;
+        Some(config.memory_limit.0).filter(|limit| *limit > 0)
+    }
+
     /// The options `partitions` and `replicas`, each only if the operator has set it.
     fn given_shape(&self) -> (Option<u32>, Option<u32>) {
         let mut shape = (None, None);

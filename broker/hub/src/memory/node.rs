@@ -469,6 +469,10 @@ impl Cluster for MemoryNode {
         self.open_calls.clone()
     }
 
+    fn memory_room(&self) -> Option<crate::cluster::MemoryRoom> {
+        *self.hub.memory_room.lock()
+    }
+
     fn end_if_alone(&self, partition: PartitionId) -> Option<Offset> {
         let is_alone = self.hub.nodes.lock().known.len() == 1;
         let partition = self.hub.partition(partition).ok().filter(|_| is_alone)?;

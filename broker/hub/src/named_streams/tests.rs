@@ -163,3 +163,27 @@ fn a_stream_with_only_a_time_refuses_appends_at_the_size_of_its_hub() {
     assert!(matches!(check(1000, 6), Err(HubError::DiskFull(text)) if text.starts_with("stream-full")));
     assert!(check(1000, 6).unwrap_err().to_string().starts_with("stream-full: "));
 }
+
+#[tokio::test]
+async fn a_memory_limit_refuses_only_new_streams_that_do_not_fit() {
+    let hub = hub();
+    let node = hub.node(1);
+    let leave_room_for = |partitions| {
+        let room = MemoryRoom { partitions, node: fleetline_types::NodeId(2), limit_bytes: 192 << 20 };
+        *hub.memory_room.lock() = Some(room);
+    };
+    leave_room_for(6);
+    create(&*node, "first", 4, DEFAULT).await.unwrap();
+    let refusal = create(&*node, "second", 3, DEFAULT).await.unwrap_err();
+    let expected = "node 2 has a memory limit of 192 MiB, so all streams together can have 6 partitions, and 4 are in use";
+    assert!(matches!(&refusal, ChangeError::Stream(StreamError::Limit(text)) if text.starts_with(expected)));
+    assert_eq!(check_new(&*node, "second", 3, DEFAULT), Err(refusal));
+    create(&*node, "second", 2, DEFAULT).await.unwrap();
+
+    leave_room_for(0);
+    let again = create(&*node, "first", 4, DEFAULT).await;
+    assert!(matches!(again, Err(ChangeError::Stream(StreamError::Exists(_)))));
+    set_retention(&*node, "first", StreamRetention { keep_all: true, ..DEFAULT }).await.unwrap();
+    delete(&*node, "second").await.unwrap();
+    create(&*node, BUILT_IN_STREAM, 2, DEFAULT).await.unwrap();
+}

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fleetline_hub::cluster::{Cluster, RawSetting, ServiceCallHandler, ServiceId};
+use fleetline_hub::cluster::{Cluster, MemoryRoom, RawSetting, ServiceCallHandler, ServiceId};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::{
@@ -452,6 +452,10 @@ impl Cluster for ForwardingHub {
 
     fn open_calls(&self) -> Arc<fleetline_hub::open_calls::OpenCalls> {
         self.devices.open_calls.clone()
+    }
+
+    fn memory_room(&self) -> Option<MemoryRoom> {
+        self.hub.admin.readiness.conditions.memory_room()
     }
 
     fn end_if_alone(&self, partition: PartitionId) -> Option<Offset> {

@@ -30,6 +30,9 @@ const BASE_BYTES: u64 = 160 * MIB;
 const CONNECTION_BYTES: u64 = 64 * KIB;
 /// A replica with a batch in flight.
 const REPLICA_BYTES: u64 = MIB;
+/// An idle node without its replicas, and an idle replica.
+const IDLE_NODE_BYTES: u64 = 64 * MIB;
+const IDLE_REPLICA_BYTES: u64 = 400 * KIB;
 /// The memory that a function worker must leave to the node, or half of the limit if that is less.
 const WORKER_LEAVES_BYTES: u64 = 512 * MIB;
 /// Above this limit, the state store's cache and memtables each get one part in [`STATE_PARTS`]. At this limit, that is their
@@ -44,6 +47,16 @@ const STATE_MEMTABLE_MAX: u64 = 128 * MIB;
 /// The most runtime threads. The allocator keeps free memory for each thread.
 pub(super) fn threads(limit: u64) -> usize {
     (limit / (96 * MIB)).max(2) as usize
+}
+
+/// The usage from which a node is under pressure. The rest is for the program's code, the kernel and work in progress.
+fn pressure(limit: u64) -> u64 {
+    limit.saturating_sub(48 * MIB + limit / 8)
+}
+
+/// The most replicas with which an idle node is not under pressure.
+pub(super) fn replicas_max(limit: u64) -> u64 {
+    pressure(limit).saturating_sub(IDLE_NODE_BYTES) / IDLE_REPLICA_BYTES
 }
 
 /// The options for caches and queues.
@@ -188,9 +201,9 @@ impl Sizes {
         self.fitted(u64::MAX, 128 * KIB)
     }
 
-    /// The usage from which the node is under pressure. The rest is for the program's code, the kernel and work in progress.
+    /// The usage from which the node is under pressure.
     pub(super) fn pressure(self) -> u64 {
-        self.limit.saturating_sub(48 * MIB + self.limit / 8)
+        pressure(self.limit)
     }
 
     pub(crate) fn native(self) -> QuicLimits {

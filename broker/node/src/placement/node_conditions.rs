@@ -1,7 +1,7 @@
 //! Collects the condition of all nodes, from which `broker/state/cluster` decides who may lead and where copies fit.
 //!
-//! Every second, each node asks its peers for the condition of their disks and for the nodes that they can't reach. Nothing is
-//! stored or replicated, because a node with a stalled disk can do neither.
+//! Every second, each node asks its peers for the condition of their disks, their memory limits and the nodes that they can't
+//! reach. Nothing is stored or replicated, because a node with a stalled disk can do neither.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use fleetline_cluster::ControlState;
 use fleetline_cluster::leadership::{Conditions, DiskCondition};
 use fleetline_cluster::placement::Observations;
+use fleetline_hub::cluster::MemoryRoom;
 use fleetline_raft_driver::{CallError, Driver};
 use fleetline_raft_transport::Lane;
 use fleetline_types::{GroupId, NodeId};
@@ -20,6 +21,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use crate::control_group::Control;
+use crate::memory::stream_room;
 use crate::peer_operation;
 use crate::placement::disk_monitor::DiskMonitor;
 use crate::placement::disk_space::{SpaceReport, SpaceReports};
@@ -52,6 +54,9 @@ struct Report {
     /// Most peers don't reach the node at its advertised IP address.
     #[prost(bool, tag = "7")]
     has_wrong_address: bool,
+    /// Bytes. 0 means that the node has no limit.
+    #[prost(uint64, tag = "8")]
+    memory_limit: u64,
 }
 
 impl Report {
@@ -114,13 +119,35 @@ pub(crate) struct NodeConditions {
     not_sent: Mutex<BTreeSet<NodeId>>,
     has_wrong_address: AtomicBool,
     spaces: SpaceReports,
+    /// The nodes that had a memory limit at their last answer, including this node.
+    memory_limits: Mutex<BTreeMap<NodeId, u64>>,
 }
 
 impl NodeConditions {
-    pub(crate) fn new(driver: Arc<Driver>, control: Control) -> Arc<NodeConditions> {
+    pub(crate) fn new(
+        driver: Arc<Driver>,
+        control: Control,
+        memory_limit: Option<u64>,
+    ) -> Arc<NodeConditions> {
         let (disk, polled, not_sent, has_wrong_address) = Default::default();
         let spaces = SpaceReports::new();
-        Arc::new(NodeConditions { driver, control, disk, polled, not_sent, has_wrong_address, spaces })
+        let memory_limits =
+            Mutex::new(memory_limit.map(|limit| (driver.node(), limit)).into_iter().collect());
+        Arc::new(NodeConditions {
+            driver,
+            control,
+            disk,
+            polled,
+            not_sent,
+            has_wrong_address,
+            spaces,
+            memory_limits,
+        })
+    }
+
+    /// The room that the nodes' memory limits leave for named streams.
+    pub(crate) fn memory_room(&self) -> Option<MemoryRoom> {
+        stream_room::of_cluster(&self.control.view(), &self.memory_limits.lock())
     }
 
     /// Sets whether most peers fail to reach this node at its advertised IP address.
@@ -189,6 +216,7 @@ impl NodeConditions {
             unreached,
             space: Some(self.disk.space()),
             has_wrong_address: self.has_wrong_address.load(Ordering::Relaxed),
+            memory_limit: self.memory_limits.lock().get(&self.node()).copied().unwrap_or(0),
         })
     }
 
@@ -208,7 +236,7 @@ impl NodeConditions {
         let mut reports: BTreeMap<NodeId, Report> =
             self.own_report().map(|own| (this, own)).into_iter().collect();
         if let Some(own) = reports.get(&this) {
-            self.record_space(this, own);
+            self.record(this, own);
         }
         let asked: Vec<_> =
             self.members().into_iter().filter(|node| *node != this).map(|peer| self.ask(peer)).collect();
@@ -243,19 +271,23 @@ impl NodeConditions {
         }
     }
 
-    /// Gets a node's answer, and records its space.
+    /// Gets a node's answer, and records its space and its memory limit.
     async fn ask(&self, node: NodeId) -> (NodeId, Answer) {
         let answer = self.answer_of(node).await;
         if let Answer::Report(report) = &answer {
-            self.record_space(node, report);
+            self.record(node, report);
         }
         (node, answer)
     }
 
-    fn record_space(&self, node: NodeId, report: &Report) {
+    fn record(&self, node: NodeId, report: &Report) {
         if let Some(space) = &report.space {
             self.spaces.record(node, space);
         }
+        match report.memory_limit {
+            0 => self.memory_limits.lock().remove(&node),
+            limit => self.memory_limits.lock().insert(node, limit),
+        };
     }
 
     async fn answer_of(&self, peer: NodeId) -> Answer {
@@ -330,6 +362,7 @@ mod tests {
         };
         assert_eq!(report.encode_to_vec(), [8, 1, 16, 2, 24, 1, 34, 1, 4, 42, 1, 5]);
         assert_eq!(Report { has_wrong_address: true, ..Report::default() }.encode_to_vec(), [56, 1]);
+        assert_eq!(Report { memory_limit: 9, ..Report::default() }.encode_to_vec(), [64, 9]);
         let space =
             SpaceReport { free_bytes: 1, reserve_bytes: 2, state_bytes: 3, log_bytes: [(4, 5)].into() };
         let report = Report { space: Some(space), ..Report::default() };

@@ -312,7 +312,7 @@ mod tests {
         leader.add_learner(NodeId(2)).await.unwrap();
         leader.change_voters(&both).await.unwrap();
         let control = Control::start(driver_of(&one), &one).await.unwrap().0;
-        let conditions = NodeConditions::new(driver_of(&one), control.clone());
+        let conditions = NodeConditions::new(driver_of(&one), control.clone(), None);
         let reconciler = Reconciler::new(
             driver_of(&one),
             control,

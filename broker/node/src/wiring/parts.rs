@@ -60,7 +60,7 @@ impl Replication {
         let Replication { config, identity, driver, control, hosting, .. } = self;
         let membership =
             Arc::new(MembershipCheck::new(driver.clone(), control.clone(), self.refused_by.clone()));
-        let conditions = NodeConditions::new(driver.clone(), control.clone());
+        let conditions = NodeConditions::new(driver.clone(), control.clone(), Sizes::of(config).limit());
         let readiness = Arc::new(Readiness::new(
             self.memory.starts(),
             control.clone(),

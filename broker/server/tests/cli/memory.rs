@@ -66,6 +66,8 @@ fn a_node_with_a_tight_limit_warns_and_serves_more_than_its_windows_hold() {
     let log: Vec<String> = lines.by_ref().take_while(|line| !line.contains("node is ready")).collect();
     std::thread::spawn(move || lines.for_each(drop));
     assert!(log.iter().any(|line| line.contains("WARN") && line.contains("limit of 192 MiB")), "{log:?}");
+    let variables = std::fs::read_to_string(format!("/proc/{}/environ", node.0.id())).unwrap();
+    assert!(variables.contains("MIMALLOC_PURGE_DELAY=0"), "{variables}");
     let health = printed(&mut fleetline(&data, "cluster health --json"));
     let health: serde_json::Value = serde_json::from_str(&health).unwrap();
     let mut issues = health["findings"].as_array().unwrap().iter().map(|entry| &entry["finding"]);
@@ -74,4 +76,10 @@ fn a_node_with_a_tight_limit_warns_and_serves_more_than_its_windows_hold() {
     let produced = fleetline(&data, "stream produce --count 20 --size 60000").output().unwrap();
     assert!(produced.status.success(), "{produced:?}");
     assert_eq!(printed(&mut fleetline(&data, "stream consume --json --max 20")).lines().count(), 20);
+
+    let create = |name| fleetline(&data, &format!("stream create {name} --partitions 64")).output().unwrap();
+    assert!(create("first").status.success());
+    let refused = ["second", "third"].into_iter().map(create).find(|output| !output.status.success());
+    let error = String::from_utf8(refused.unwrap().stderr).unwrap();
+    assert!(error.contains("node 1 has a memory limit of 192 MiB"), "{error}");
 }

@@ -122,11 +122,12 @@ impl Resources for Streams {
 
     fn check_together(&self, plan: &Plan) -> Vec<(String, Problem)> {
         let mut catalog = StreamCatalog::clone(plan.settings.streams());
+        let room = self.0.memory_room();
         let add = |name: &String| {
             let count = partitions(&plan.entry(&STREAMS, name)?["partitions"]);
-            let Err(StreamError::Limit(text)) = catalog.add(name, count, StreamRetention::default()) else {
-                return None;
-            };
+            let added =
+                named_streams::add_within(&mut catalog, room, name, count, StreamRetention::default());
+            let Err(StreamError::Limit(text)) = added else { return None };
             Some((name.clone(), Problem::new("partitions", text)))
         };
         plan.names(&STREAMS).filter_map(add).collect()

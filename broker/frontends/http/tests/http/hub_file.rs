@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use fleetline_devices::DeviceKey;
 use fleetline_http_front::{HubFileApi, HubFileOptions, StreamsApi};
-use fleetline_hub::cluster::Cluster;
+use fleetline_hub::cluster::{Cluster, MemoryRoom};
 use fleetline_hub::devices::hub::LeaseState;
 use fleetline_hub::memory::Fate;
 use fleetline_runtime::ownership::LEASE;
 use fleetline_settings::hub_file::{ExportPage, Report};
 use fleetline_settings::migration;
-use fleetline_types::PartitionId;
+use fleetline_types::{NodeId, PartitionId};
 use serde_json::{Value, json};
 
 use crate::integration::world::{DEVICE_KEY, POLICY_KEY, World};
@@ -643,4 +643,22 @@ async fn an_old_file_undoes_no_migration_and_its_edits_are_reported() {
     let report = post(&world, "/hub/apply", json!({ "sections": file })).await;
     assert_eq!((report.changes.len(), report.outdated), (2, Vec::new()));
     assert_eq!(world.hub.settings().policies["app"].actions, ["events/send/action", "streams/write"]);
+}
+
+#[tokio::test]
+async fn streams_that_exceed_the_memory_together_change_nothing() {
+    let world = world();
+    let old = json!({ "streams": { "old": { "partitions": 3 } } });
+    apply(&world, old.clone(), false).await;
+    let leave_room_for = |partitions| {
+        let room = MemoryRoom { partitions, node: NodeId(1), limit_bytes: 192 << 20 };
+        *world.hub.memory_room.lock() = Some(room);
+    };
+    leave_room_for(6);
+    let sections = json!({ "streams": { "a": { "partitions": 2 }, "b": { "partitions": 2 } } });
+    let report = post(&world, "/hub/apply", json!({ "sections": sections })).await;
+    assert!(format!("{:?}", report.problems).contains("memory limit of 192 MiB"), "{report:?}");
+    assert_eq!(world.hub.settings().streams().iter().count(), 1);
+    leave_room_for(0);
+    assert!(apply(&world, old, false).await.is_empty());
 }
