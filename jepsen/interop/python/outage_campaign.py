@@ -181,7 +181,7 @@ class Campaign:
         client.subscribe("out/#", qos=1)
         until("the collector has subscribed", granted.is_set)
 
-    def reading(self, sender: dict[str, Any], temperature: int) -> dict[str, Any]:
+    def reading(self, sender: dict[str, Any], temperature: int, padding: int) -> dict[str, Any]:
         """The bad sender's temperature is text, and its reading is too large for the remote broker."""
         self.sender_of.append(sender["deviceId"])
         is_bad = sender is self.bad
@@ -189,21 +189,22 @@ class Campaign:
             "number": len(self.sender_of) - 1,
             "temperature": "unavailable" if is_bad else temperature,
             # Compression must not make the padding smaller.
-            "padding": self.random.randbytes((self.padding + 2000 * is_bad) // 2).hex(),
+            "padding": self.random.randbytes((self.padding + 2000 if is_bad else padding) // 2).hex(),
         }
 
-    def send(self, senders: list[dict[str, Any]], temperature: int = 20) -> None:
+    def send(self, senders: list[dict[str, Any]], temperature: int = 20, padding: int | None = None) -> None:
         """Sends one reading for each entry as telemetry, and another to the sender's topic."""
+        padding = self.padding if padding is None else padding
 
         def is_acknowledged(sender: dict[str, Any]) -> bool:
-            reading = self.reading(sender, temperature)
+            reading = self.reading(sender, temperature, padding)
             is_stored = try_send(sender, reading)
             (self.acknowledged["devices"] if is_stored else self.uncertain).add(reading["number"])
             return is_stored
 
         for sender in senders:
             until("the hub accepts a reading", lambda sender=sender: is_acknowledged(sender))
-        readings = [(sender["deviceId"], self.reading(sender, temperature)) for sender in senders]
+        readings = [(sender["deviceId"], self.reading(sender, temperature, padding)) for sender in senders]
         paho.mqtt.publish.multiple(
             [(f"out/{name}", json.dumps(reading), 1, False) for name, reading in readings],
             port=self.ports[self.healthy]["mqtt"],
@@ -270,7 +271,7 @@ class Campaign:
         return {show(run["name"])["properties"]["trigger"]["outputs"]["body"]["body"]["number"] for run in runs}
 
     def raise_broker_limit(self) -> None:
-        """The bridge keeps retrying the bad sender's readings. Those that wait in the log are neither listed nor lost."""
+        """The bridge keeps retrying the bad readings, and those that wait in the log are neither listed nor lost."""
         self.broker.config.write_text(self.broker.config.read_text().replace(self.broker_limit, "message_size_limit 0"))
         self.broker.process.send_signal(signal.SIGHUP)
         self.broker_limit = ""
@@ -290,29 +291,28 @@ class Campaign:
         equal(given_up, set(), f"the good senders among the dead letters of {reader}")
         return undelivered - letters
 
-    def catch_up(self, witnesses: list[dict[str, Any]], temperature: int) -> None:
-        """Sends a reading of each sender, and waits until all readers have finished these readings.
-
-        The `witnesses` send further readings while only the bad sender waits.
-        """
-        known_losses = None
+    def catch_up(self, temperature: int, is_last: bool) -> None:
+        """Sends a reading of each sender, and waits until all readers have finished the newest readings."""
+        known_losses, senders = stored_losses(), [self.bad, *self.good]
+        self.send(senders, temperature)
 
         def has_caught_up() -> bool:
-            nonlocal known_losses
-            # A new loss may include the readings that this waits for.
+            nonlocal known_losses, senders
             if (losses := stored_losses()) != known_losses:
-                known_losses = losses
-                self.send([self.bad, *self.good], temperature)
+                # The loss may include the newest readings. Many bad readings would fill the budget of dead letters.
+                known_losses, senders = losses, senders if is_last else self.good
+                self.send(senders, temperature, padding=0)
             waiting = {}
             for reader in READERS:
                 newest = {self.sender_of[number]: number for number in sorted(self.sent_to(reader))}
-                if reader == BRIDGE and self.broker_limit:
-                    del newest[self.bad["deviceId"]]
-                if unfinished := self.missing(reader) & set(newest.values()):
-                    waiting[reader] = sorted(self.sender_of[number] for number in unfinished)
+                awaited = self.good if reader == BRIDGE and self.broker_limit else senders
+                missing = self.missing(reader)
+                if names := [sender["deviceId"] for sender in awaited if newest[sender["deviceId"]] in missing]:
+                    waiting[reader] = names
             print(f"waiting for {waiting}, lost: {losses}", flush=True)
-            if witnesses and set().union(*waiting.values()) == {self.bad["deviceId"]}:
-                self.send(witnesses, temperature)
+            if is_last and set().union(*waiting.values()) == {self.bad["deviceId"]}:
+                # A reader gives up a reading only while other readings succeed.
+                self.send(self.good, temperature, padding=0)
             return not waiting
 
         until("the readers catch up", has_caught_up, within_s=CATCH_UP_S, pause_max_s=5)
@@ -348,11 +348,11 @@ class Campaign:
         )
 
     def check(self) -> None:
-        self.catch_up([], temperature=95)
+        self.catch_up(temperature=95, is_last=False)
         end = len(self.sender_of)
         self.raise_broker_limit()
-        # A reader may finish a reading ahead of its position, or before it stores a loss. It can't do so twice in a row.
-        self.catch_up(self.good, temperature=95)
+        # A reader may have finished those readings ahead of its position, or before it has stored an earlier loss.
+        self.catch_up(temperature=95, is_last=True)
         until("the log is read", lambda: self.log.has_reached(self.acknowledged["devices"], self.sender_of))
 
         problems, losses = [], stored_losses()
