@@ -279,6 +279,8 @@ pub const DEFINITIONS: &[Definition] = &[
     counter("fleetline_routing_failures_total", Unit::Count, "Failed attempts to deliver to an endpoint, by endpoint"),
     counter("fleetline_routing_late_total", Unit::Count, "Messages that a route left out of a window because they were stored after it had closed, by endpoint"),
     histogram("fleetline_routing_latency_seconds", Unit::Seconds, "Time from storing the oldest message of a batch to its delivery, by endpoint; without files and resent messages"),
+    gauge("fleetline_routing_limit_rate", Unit::Count, "Requests per second to which the whole hub has slowed down for an endpoint, or 0 for no limit, by endpoint"),
+    gauge("fleetline_routing_limit_requests", Unit::Count, "Requests that this node may currently have open at an endpoint, by endpoint"),
     counter("fleetline_routing_loops_total", Unit::Count, "Messages that were refused because routes had already copied them three times, by endpoint"),
     counter("fleetline_routing_matched_total", Unit::Count, "Messages that matched a route, by endpoint and route"),
     gauge("fleetline_routing_memory_bytes", Unit::Bytes, "Memory of the messages that are being delivered to endpoints"),

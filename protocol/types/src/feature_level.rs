@@ -139,6 +139,8 @@ pub enum Feature {
     MailOAuth,
     /// The key of an uploaded file has the characters outside ASCII unencoded.
     UnicodeFileKeys,
+    /// One node paces the calls that all nodes make to an endpoint.
+    SharedEndpointRates,
 }
 
 impl Feature {
@@ -199,6 +201,7 @@ impl Feature {
             | Feature::EndpointOptions
             | Feature::MailOAuth
             | Feature::UnicodeFileKeys
+            | Feature::SharedEndpointRates
             | Feature::DateOrders
             | Feature::WholeDeadLetters => 6,
         }

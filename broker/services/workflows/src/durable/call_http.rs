@@ -59,7 +59,7 @@ pub(super) async fn send(
         let location =
             url.join(next).map_err(|error| format!("the Location of the response is invalid: {error}"))?;
         let delay = header(RETRY_AFTER).and_then(|text| parse_retry_after(text, header(DATE), None).ok());
-        let seconds = delay.map_or(POLL_SECONDS, |delay| delay.as_secs());
+        let seconds = delay.map_or(POLL_SECONDS, |delay| delay.as_secs_f64().ceil() as u64);
         return Ok(Reply::Accepted {
             location: location.into(),
             delay_ms: seconds.max(1).saturating_mul(1000),
