@@ -9,7 +9,7 @@
 //! 2. Redirects are not followed, and a response body has a size limit.
 //! 3. No name is resolved and no request is sent while the rule's [`Pause`] is on.
 //! 4. A silent address doesn't keep a host's other addresses from being tried.
-//! 5. A request that times out closes the idle connections to its server.
+//! 5. A request that times out closes the idle connections of its pool.
 //!
 //! Destinations that the node's operator configures (object stores, OTLP) use only the TLS configuration and
 //! [`execute_while_progressing`].

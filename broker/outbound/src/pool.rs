@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! 1. A connection returns to the pool only through [`Lease::release`], so a failed or cancelled request closes its connection.
-//! 2. Such a request also closes the idle connections to its server. A firewall that has forgotten one connection has probably
+//! 2. Such a request also closes all idle connections. A firewall that has forgotten one connection has probably
 //!    forgotten them all, and each would cost another timeout.
 //! 3. A connection is closed after [`IDLE_TIME_MAX`] without use. An empty pool has no task and no timer.
 
@@ -57,30 +57,31 @@ impl<C, K: Eq> Pool<C, K> {
 
     /// Adopts a new connection to a server.
     pub fn lease(&self, key: K, connection: C) -> Lease<'_, C, K> {
-        Lease { connection, server: Server { pool: self, key: Some(key) } }
+        Lease { key, connection, guard: Guard(Some(self)) }
     }
 }
 
-/// A connection that is in use. Dropping it closes the connection, and all idle connections to the same server.
-pub struct Lease<'a, C, K: Eq = ()> {
+/// A connection that is in use. Dropping it closes the connection, and all idle connections of its pool.
+pub struct Lease<'a, C, K = ()> {
+    key: K,
     connection: C,
-    server: Server<'a, C, K>,
+    guard: Guard<'a, C, K>,
 }
 
-impl<C: Send + 'static, K: Eq + Send + 'static> Lease<'_, C, K> {
+impl<C: Send + 'static, K: Send + 'static> Lease<'_, C, K> {
     /// Returns the connection to the pool. It must be ready for another request.
     pub fn release(self) {
-        let Lease { connection, mut server } = self;
-        let Some(key) = server.key.take() else { return };
-        let mut state = server.pool.state.lock();
+        let Lease { key, connection, mut guard } = self;
+        let Some(pool) = guard.0.take() else { return };
+        let mut state = pool.state.lock();
         state.idle.push(Idle { key, connection, expires: Instant::now() + IDLE_TIME_MAX });
         if !std::mem::replace(&mut state.has_task, true) {
-            tokio::spawn(close_expired(Arc::downgrade(&server.pool.state)));
+            tokio::spawn(close_expired(Arc::downgrade(&pool.state)));
         }
     }
 }
 
-impl<C, K: Eq> Deref for Lease<'_, C, K> {
+impl<C, K> Deref for Lease<'_, C, K> {
     type Target = C;
 
     fn deref(&self) -> &C {
@@ -88,22 +89,19 @@ impl<C, K: Eq> Deref for Lease<'_, C, K> {
     }
 }
 
-impl<C, K: Eq> DerefMut for Lease<'_, C, K> {
+impl<C, K> DerefMut for Lease<'_, C, K> {
     fn deref_mut(&mut self) -> &mut C {
         &mut self.connection
     }
 }
 
-/// Closes the idle connections to a server when it is dropped, unless its key was taken.
-struct Server<'a, C, K: Eq> {
-    pool: &'a Pool<C, K>,
-    key: Option<K>,
-}
+/// Empties its pool when it is dropped.
+struct Guard<'a, C, K>(Option<&'a Pool<C, K>>);
 
-impl<C, K: Eq> Drop for Server<'_, C, K> {
+impl<C, K> Drop for Guard<'_, C, K> {
     fn drop(&mut self) {
-        if let Some(key) = &self.key {
-            self.pool.state.lock().idle.retain(|idle| idle.key != *key);
+        if let Some(pool) = self.0 {
+            pool.state.lock().idle.clear();
         }
     }
 }
@@ -147,11 +145,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_failed_request_closes_the_idle_connections_to_its_server() {
+    async fn a_failed_request_closes_all_idle_connections() {
         let pool = filled(&[('a', 1), ('b', 2), ('a', 3)]);
         drop(pool.take(&'a', |_| true));
         assert!(pool.take(&'a', |_| true).is_none());
-        assert_eq!(pool.take(&'b', |_| true).as_deref(), Some(&2));
+        assert!(pool.take(&'b', |_| true).is_none());
     }
 
     #[tokio::test(start_paused = true)]

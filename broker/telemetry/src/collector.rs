@@ -40,7 +40,9 @@ impl CollectorClient {
     ) -> Result<CollectorClient, String> {
         // A blocking client can't be built on a thread of the async runtime.
         let build = move || {
-            reqwest::blocking::Client::builder().tls_backend_preconfigured(tls).timeout(timeout).build()
+            let builder = reqwest::blocking::Client::builder().tls_backend_preconfigured(tls);
+            // reqwest divides the time for connecting among the addresses of a name.
+            builder.connect_timeout(timeout).timeout(timeout).build()
         };
         let built =
             std::thread::spawn(build).join().map_err(|_| "the HTTP client can't be created".to_owned())?;
