@@ -14,7 +14,6 @@ mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,6 +21,7 @@ use fleetline_kafka::{
     ErrorCode, MetadataRequest, MetadataResponse, ProducePartition, ProducePartitionResponse, ProduceRequest,
     ProduceResponse, ProduceTopic,
 };
+use fleetline_outbound::first_success;
 use fleetline_routes::Position;
 use fleetline_routes::setting::Kafka;
 use fleetline_types::PartitionId;
@@ -35,6 +35,8 @@ use crate::destination::{Batch, Context, Destination, Failure, Limits};
 
 /// How long the leaders of the topic's partitions are used before they are looked up again.
 const METADATA_AGE_MAX: Duration = Duration::from_secs(5 * 60);
+/// The delay before the next broker is asked for the leaders in parallel.
+const LOOKUP_DELAY: Duration = Duration::from_millis(500);
 /// How long a broker may wait for its replicas. It is shorter than the time limit of a request.
 const PRODUCE_TIMEOUT_MS: i32 = 25_000;
 /// The shortest time after which a delivery that holds up other senders is cancelled.
@@ -45,6 +47,14 @@ struct Layout {
     /// By partition index. There is at least one partition.
     leaders: Vec<Option<Address>>,
     expires: Instant,
+}
+
+/// The cluster according to its latest metadata.
+#[derive(Clone, Default)]
+struct KnownCluster {
+    id: Option<String>,
+    /// Without the bootstrap brokers.
+    brokers: Vec<Address>,
 }
 
 /// The part of a source partition's unfinished batch that Kafka has accepted.
@@ -60,8 +70,7 @@ struct Accepted {
 pub(super) struct KafkaEndpoint {
     topic: String,
     bootstrap: Vec<Address>,
-    /// The index of the bootstrap broker to ask first. It moves on when that broker fails.
-    preferred: AtomicUsize,
+    known: Mutex<KnownCluster>,
     connections: Connections,
     layout: Mutex<Option<Arc<Layout>>>,
     accepted: Mutex<HashMap<PartitionId, Accepted>>,
@@ -76,36 +85,47 @@ impl KafkaEndpoint {
                 .iter()
                 .map(|broker| Address::parse(broker))
                 .collect::<Result<_, _>>()?,
-            preferred: AtomicUsize::new(0),
+            known: Mutex::default(),
             connections: Connections::new(context, setting)?,
             layout: Mutex::default(),
             accepted: Mutex::default(),
         })
     }
 
-    /// Asks the bootstrap brokers for the topic's leaders, until one of them answers.
+    /// Asks the bootstrap brokers for the topic's leaders, and then the other known brokers, until a broker answers.
     async fn look_up(&self) -> Result<Arc<Layout>, Failure> {
+        let known = self.known.lock().clone();
+        let mut attempts = Vec::new();
+        for broker in &self.bootstrap {
+            attempts.push(self.metadata_from(broker, None));
+        }
+        for broker in &known.brokers {
+            attempts.push(self.metadata_from(broker, known.id.as_deref()));
+        }
+        let response = first_success(attempts, LOOKUP_DELAY).await;
+        let response = response
+            .map_err(|failure| failure.unwrap_or_else(|| Failure::endpoint("the endpoint has no brokers")))?;
+        let brokers = response.brokers.iter().filter_map(|broker| Address::new(&broker.host, broker.port));
+        let brokers = brokers.filter(|broker| !self.bootstrap.contains(broker)).collect();
+        let layout = Arc::new(self.layout_in(&response)?);
+        *self.known.lock() = KnownCluster { id: response.cluster_id, brokers };
+        *self.layout.lock() = Some(layout.clone());
+        Ok(layout)
+    }
+
+    /// A remembered address can have passed to another cluster, so the answer must have `cluster_id`, if that is given.
+    async fn metadata_from(
+        &self,
+        broker: &Address,
+        cluster_id: Option<&str>,
+    ) -> Result<MetadataResponse, Failure> {
         let request =
             MetadataRequest { topics: Some(vec![self.topic.clone()]), ..MetadataRequest::default() };
-        let mut failure = Failure::endpoint("the endpoint has no brokers");
-        let first = self.preferred.load(Ordering::Relaxed);
-        for turn in 0..self.bootstrap.len() {
-            let index = (first + turn) % self.bootstrap.len();
-            match self
-                .connections
-                .call::<MetadataResponse>(&self.bootstrap[index], request.clone().into())
-                .await
-            {
-                Ok(response) => {
-                    self.preferred.store(index, Ordering::Relaxed);
-                    let layout = Arc::new(self.layout_in(&response)?);
-                    *self.layout.lock() = Some(layout.clone());
-                    return Ok(layout);
-                }
-                Err(error) => failure = error,
-            }
+        let response: MetadataResponse = self.connections.call(broker, request.into()).await?;
+        if cluster_id.is_some() && cluster_id != response.cluster_id.as_deref() {
+            return Err(Failure::endpoint(format!("Kafka broker {broker} now belongs to another cluster")));
         }
-        Err(failure)
+        Ok(response)
     }
 
     fn layout_in(&self, response: &MetadataResponse) -> Result<Layout, Failure> {

@@ -4,7 +4,6 @@
 //! closes its connection, and never leaves a response behind for the next request. The node's address rule applies to every
 //! connection, also to the brokers that the cluster names.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +18,8 @@ use fleetline_kafka::{
     Response, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
     decode_response, encode_request, split_frame,
 };
-use fleetline_outbound::{AddressRule, tls_config};
+use fleetline_outbound::{AddressRule, Pool, tls_config};
 use fleetline_routes::setting::{Kafka, SaslMechanism};
-use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
@@ -32,8 +30,6 @@ use crate::destination::{Context, Failure};
 
 /// The time limit for connecting and logging in, and for each request.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// An idle connection isn't used after this time. Event Hubs drops idle connections silently after four minutes.
-const IDLE_TIME_MAX: Duration = Duration::from_secs(3 * 60);
 /// The largest response. The largest responses are the metadata of a topic with many partitions.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
@@ -69,7 +65,7 @@ pub(super) struct Connections {
     rule: Arc<AddressRule>,
     tls: Option<TlsConnector>,
     login: Option<(SaslMechanism, PlainCredentials)>,
-    idle: Mutex<HashMap<Address, Vec<Connection>>>,
+    pool: Pool<Connection, Address>,
 }
 
 impl Connections {
@@ -84,7 +80,7 @@ impl Connections {
             cluster: context.cluster,
             tls: config.map(|config| TlsConnector::from(Arc::new(config))),
             login: (!setting.username.is_empty()).then_some((setting.mechanism, credentials)),
-            idle: Mutex::default(),
+            pool: Pool::default(),
         })
     }
 
@@ -94,35 +90,22 @@ impl Connections {
         broker: &Address,
         request: Request,
     ) -> Result<R, Failure> {
-        let outcome = self.exchange(broker, request).await.and_then(typed);
-        outcome.map_err(|reason| {
-            // The other connections to this broker have probably broken too.
-            self.idle.lock().remove(broker);
-            Failure::endpoint(format!("Kafka broker {broker}: {reason}"))
-        })
-    }
-
-    async fn exchange(&self, broker: &Address, request: Request) -> Result<Response, String> {
-        let mut connection = match self.take_idle(broker) {
+        let failure = |reason: String| Failure::endpoint(format!("Kafka broker {broker}: {reason}"));
+        let timed_out =
+            |what: &str| Failure::endpoint(format!("Kafka broker {broker}: {what} has timed out"));
+        let mut connection = match self.pool.take(broker, |connection| connection.is_logged_in()) {
             Some(connection) => connection,
-            None => timeout(TIMEOUT, self.open(broker)).await.map_err(|_| "connecting has timed out")??,
+            None => {
+                let opened =
+                    timeout(TIMEOUT, self.open(broker)).await.map_err(|_| timed_out("connecting"))?;
+                self.pool.lease(broker.clone(), opened.map_err(failure)?)
+            }
         };
         let response =
-            timeout(TIMEOUT, connection.call(request)).await.map_err(|_| "the request has timed out")??;
-        connection.last_used = Instant::now();
-        self.idle.lock().entry(broker.clone()).or_default().push(connection);
+            timeout(TIMEOUT, connection.call(request)).await.map_err(|_| timed_out("the request"))?;
+        let response = response.and_then(typed).map_err(failure)?;
+        connection.release();
         Ok(response)
-    }
-
-    /// Also closes the connections to all brokers that can't be used any more.
-    fn take_idle(&self, broker: &Address) -> Option<Connection> {
-        let now = Instant::now();
-        let mut idle = self.idle.lock();
-        idle.retain(|_, connections| {
-            connections.retain(|connection| connection.is_usable(now));
-            !connections.is_empty()
-        });
-        idle.get_mut(broker)?.pop()
     }
 
     async fn open(&self, broker: &Address) -> Result<Connection, String> {
@@ -131,7 +114,6 @@ impl Connections {
             .connect(&broker.host, broker.port)
             .await
             .map_err(|error| format!("cannot connect: {error}"))?;
-        socket.set_nodelay(true).map_err(|error| error.to_string())?;
         let stream: Box<dyn Stream> = match &self.tls {
             Some(tls) => {
                 let name = ServerName::try_from(broker.host.clone()).map_err(|error| error.to_string())?;
@@ -145,7 +127,6 @@ impl Connections {
             buffer: BytesMut::new(),
             versions: ApiVersionsResponse::default(),
             correlation_id: 0,
-            last_used: Instant::now(),
             login_expires: None,
         };
         // Every broker understands version 0.
@@ -194,14 +175,13 @@ struct Connection {
     buffer: BytesMut,
     versions: ApiVersionsResponse,
     correlation_id: i32,
-    last_used: Instant,
     /// Shortly before the broker demands another login. The connection is then replaced.
     login_expires: Option<Instant>,
 }
 
 impl Connection {
-    fn is_usable(&self, now: Instant) -> bool {
-        now < self.last_used + IDLE_TIME_MAX && self.login_expires.is_none_or(|expires| now < expires)
+    fn is_logged_in(&self) -> bool {
+        self.login_expires.is_none_or(|expires| Instant::now() < expires)
     }
 
     /// Sends a SASL token, and returns the broker's token.

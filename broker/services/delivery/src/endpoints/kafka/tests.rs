@@ -34,6 +34,9 @@ struct Brokers {
     errors: BTreeMap<i32, ErrorCode>,
     /// Closes the connection instead of answering the next Produce request.
     hangs_up: bool,
+    /// The broker that closes the connection after each request.
+    stopped: Option<i32>,
+    cluster_id: Option<String>,
     logins: usize,
     batches: [Vec<RecordBatch>; 2],
 }
@@ -45,6 +48,9 @@ impl Brokers {
     }
 
     fn answer(&mut self, node: i32, request: Request) -> Option<Response> {
+        if self.stopped == Some(node) {
+            return None;
+        }
         Some(match request {
             Request::ApiVersions(_) => ApiVersionsResponse::supported(ErrorCode::NONE).into(),
             Request::SaslHandshake(request) => {
@@ -92,6 +98,7 @@ impl Brokers {
         let error_code = if name == TOPIC { ErrorCode::NONE } else { ErrorCode::UNKNOWN_TOPIC_OR_PARTITION };
         let partitions = (0..).zip(self.leaders).map(partition).collect();
         MetadataResponse {
+            cluster_id: self.cluster_id.clone(),
             brokers: (0..).zip(&self.ports).map(broker).collect(),
             topics: vec![MetadataTopic { error_code, name, partitions, ..Default::default() }],
             ..Default::default()
@@ -292,4 +299,19 @@ async fn the_next_bootstrap_broker_is_asked_when_the_first_fails() {
     setting.brokers.insert(0, broken.local_addr().unwrap().to_string());
     tokio::spawn(async move { while broken.accept().await.is_ok() {} });
     assert_eq!(endpoint(&setting).prepare().await, Ok(()));
+}
+
+#[tokio::test]
+async fn known_brokers_of_the_same_cluster_are_asked_when_the_bootstrap_broker_is_down() {
+    let (brokers, setting) = start().await;
+    brokers.lock().cluster_id = Some("plant".into());
+    let endpoint = endpoint(&setting);
+    assert_eq!(endpoint.prepare().await, Ok(()));
+    brokers.lock().stopped = Some(0);
+    brokers.lock().leaders = [1, 1];
+    assert_eq!(endpoint.deliver(batch(&outputs(0, &[(EVEN, "a")]))).await, Ok(()));
+    assert_eq!(brokers.lock().values(0), ["a"]);
+
+    brokers.lock().cluster_id = Some("office".into());
+    assert!(endpoint.prepare().await.is_err());
 }
