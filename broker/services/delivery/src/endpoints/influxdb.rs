@@ -28,7 +28,7 @@ use crate::destination::{Batch, Context, Destination, Failure, Limits, Unfit};
 use crate::failure::retry_after;
 use crate::records::SMALL_BODY_BYTES_MAX;
 
-const REQUESTS_MAX: usize = 4;
+const REQUESTS_MAX: usize = 8;
 const LINGER: Duration = Duration::from_millis(200);
 /// The shortest time after which a request that holds up other senders is cancelled.
 const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(2);

@@ -17,6 +17,8 @@ use parking_lot::Mutex;
 const FIELDS_MAX: usize = 20_000;
 /// The most senders that are counted for one type of a field.
 const SENDERS_MAX: usize = 16;
+/// The most settled fields that a request remembers. They are searched in order.
+const SETTLED_MAX: usize = 32;
 
 /// The type of a field that the endpoint doesn't declare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -38,8 +40,14 @@ impl FieldType {
     }
 }
 
-/// The hashes of the fields in a request, each with its type.
-pub(super) type Offered = HashSet<(u64, FieldType)>;
+/// The fields in a request.
+#[derive(Default)]
+pub(super) struct Offered {
+    /// The hash of each field, with its type.
+    ids: HashSet<(u64, FieldType)>,
+    /// Measurements and names with a type that nothing can refuse any more. They need neither hashes nor the lock.
+    settled: Vec<(String, String, FieldType)>,
+}
 
 /// The use of one type in one field.
 #[derive(Default)]
@@ -68,6 +76,9 @@ impl FieldTypes {
         sender: &[u8],
         offered: &mut Offered,
     ) -> Result<(), String> {
+        if offered.settled.iter().any(|known| known.2 == own && known.1 == name && known.0 == measurement) {
+            return Ok(());
+        }
         let (id, sender) = (self.hasher.hash_one((measurement, name)), self.hasher.hash_one(sender) as u32);
         let mut fields = self.fields.lock();
         if fields.len() >= FIELDS_MAX && !fields.contains_key(&id) {
@@ -77,6 +88,9 @@ impl FieldTypes {
         let usage = &mut usages[own as usize];
         if usage.senders.len() < SENDERS_MAX && !usage.senders.contains(&sender) {
             usage.senders.push(sender);
+        }
+        if usage.is_accepted && usage.senders.len() == SENDERS_MAX && offered.settled.len() < SETTLED_MAX {
+            offered.settled.push((measurement.to_owned(), name.to_owned(), own));
         }
         // An error is usually reported as a text, so a number wins a tie.
         let (count, wins_tie) = (usage.senders.len(), usage.is_accepted || own == FieldType::Number);
@@ -91,14 +105,14 @@ impl FieldTypes {
                 usual.name()
             ));
         }
-        offered.insert((id, own));
+        offered.ids.insert((id, own));
         Ok(())
     }
 
     /// Records that the database has stored these fields.
     pub(super) fn accept(&self, offered: &Offered) {
         let mut fields = self.fields.lock();
-        for (id, own) in offered {
+        for (id, own) in &offered.ids {
             if let Some(usages) = fields.get_mut(id) {
                 usages[*own as usize].is_accepted = true;
             }
@@ -115,7 +129,7 @@ mod tests {
     fn passed(values: &[(&str, FieldType)]) -> Vec<bool> {
         let types = FieldTypes::default();
         let pass = |(sender, own): &(&str, FieldType)| {
-            let mut offered = Offered::new();
+            let mut offered = Offered::default();
             let is_passed = types.offer(("power", "kw"), *own, sender.as_bytes(), &mut offered).is_ok();
             types.accept(&offered);
             is_passed
@@ -133,6 +147,17 @@ mod tests {
             passed(&[("a", Text), ("b", Text), ("c", Number), ("c", Number)]),
             [true, true, false, false]
         );
+    }
+
+    #[test]
+    fn a_settled_field_admits_no_other_type_in_the_same_request() {
+        let (types, mut offered) = (FieldTypes::default(), Offered::default());
+        for sender in 0..20 {
+            types.offer(("power", "kw"), Number, &[sender], &mut offered).unwrap();
+            types.accept(&offered);
+        }
+        assert_eq!(offered.settled.len(), 1);
+        assert!(types.offer(("power", "kw"), Text, b"x", &mut offered).is_err());
     }
 
     #[test]

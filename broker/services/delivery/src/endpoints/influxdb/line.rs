@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::fmt::Write as _;
 
 use fleetline_routes::setting::{Decode, Influxdb};
 use fleetline_routes::{JsonText, Output, Template};
@@ -36,6 +37,9 @@ const RENAMED_FIELD: &str = "time_";
 
 /// The entry of `floats` that lets a float round the number of any field.
 const ALL_FIELDS: &str = "*";
+
+/// Values by their names. Only the name of a nested value is allocated.
+type Fields<'a> = BTreeMap<Cow<'a, str>, &'a JsonText>;
 
 /// The body of a request.
 #[derive(Default)]
@@ -75,9 +79,11 @@ impl LineFormat {
     /// Tells why an output makes no point. It is empty if it has no values other than its tags and its time.
     pub(super) fn inspect(&self, output: &Output) -> Result<(), Unfit> {
         let Err(reason) = self.write(output, &mut Lines::default()) else { return Ok(()) };
-        let is_label = |name: &String| self.tags.contains(name) || self.time_field.as_ref() == Some(name);
+        let is_label = |name: &str| is_in(&self.tags, name) || self.time_field.as_deref() == Some(name);
         let is_empty = output
-            .with_fields(|body| self.values_of(output, body).is_ok_and(|fields| fields.keys().all(is_label)))
+            .with_fields(|body| {
+                self.values_of(output, body).is_ok_and(|fields| fields.keys().all(|name| is_label(name)))
+            })
             .map_err(Unfit::Refused)?;
         Err(if is_empty { Unfit::Empty } else { Unfit::Refused(reason) })
     }
@@ -94,15 +100,11 @@ impl LineFormat {
 
     /// The values for the point's fields, tags and time. The protocol has no NaN or infinity. A decoder's text for them would
     /// make the field a string in a new shard, which then refuses the numbers of all senders.
-    fn values_of<'a>(
-        &self,
-        output: &Output,
-        body: Option<&'a JsonText>,
-    ) -> Result<BTreeMap<String, &'a JsonText>, String> {
+    fn values_of<'a>(&self, output: &Output, body: Option<&'a JsonText>) -> Result<Fields<'a>, String> {
         let mut values = fields_of(output, body)?;
         if matches!(output.decode, Some(Decode::Cbor | Decode::Sparkplug)) {
             values.retain(|name, value| {
-                self.tags.contains(name) || !value.unquoted().is_some_and(|text| is_non_finite(&text))
+                is_in(&self.tags, name) || !value.unquoted().is_some_and(|text| is_non_finite(&text))
             });
         }
         Ok(values)
@@ -116,7 +118,7 @@ impl LineFormat {
         lines: &mut Lines,
     ) -> Result<(), String> {
         let mut fields = self.values_of(output, body)?;
-        let own_time = self.time_field.as_ref().and_then(|name| Some((name, fields.remove(name)?)));
+        let own_time = self.time_field.as_ref().and_then(|name| Some((name, fields.remove(name.as_str())?)));
         let time = match own_time {
             Some((name, value)) => self
                 .time_of(value, output)
@@ -129,7 +131,7 @@ impl LineFormat {
         }
         tags.extend(output.tags.iter().map(|(name, value)| (name.as_str(), Cow::Borrowed(value.as_str()))));
         for name in &self.tags {
-            let value = match fields.remove(name) {
+            let value = match fields.remove(name.as_str()) {
                 Some(value) => value.unquoted(),
                 None => output.enrichment(name).map(Cow::Borrowed),
             };
@@ -157,19 +159,19 @@ impl LineFormat {
         }
         let series = start..out.len();
         for (index, (name, value)) in fields.iter().enumerate() {
+            let name: &str = name;
             out.push(if index == 0 { ' ' } else { ',' });
-            write_key(if name == RESERVED_FIELD { RENAMED_FIELD } else { name.as_str() }, out)?;
+            write_key(if name == RESERVED_FIELD { RENAMED_FIELD } else { name }, out)?;
             if let Some(own) = self.write_value(name, value, out)? {
                 self.types.offer((measurement, name), own, output.message.key(), &mut lines.fields)?;
             }
         }
         if let Some(recent) = self.recent.as_ref().filter(|_| own_time.is_some() && !output.replaces_point) {
-            let values = fields.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+            let values = fields.iter().map(|(name, value)| (&**name, value.as_str()));
             recent.claim((&out[series], time), values, &output.message)?;
         }
-        out.push(' ');
-        out.push_str(&time.to_string());
-        out.push('\n');
+        // Writing to a string can't fail.
+        let _ = writeln!(out, " {time}");
         Ok(())
     }
 
@@ -187,7 +189,6 @@ impl LineFormat {
         out: &mut String,
     ) -> Result<Option<FieldType>, String> {
         let (json, text) = (value.as_str(), value.unquoted().unwrap_or_default());
-        let is_in = |names: &[String], name: &str| names.iter().any(|listed| listed == name);
         if is_in(&self.integers, name) {
             let integer =
                 parse_integer(&text).ok_or_else(|| format!("the field {name:?} is not a 64-bit integer"))?;
@@ -208,7 +209,9 @@ impl LineFormat {
         } else if json.starts_with(['t', 'f']) {
             out.push_str(json);
             Ok(Some(FieldType::Boolean))
-        } else if parse_float(json).is_some() && (fits_float(json) || is_in(&self.floats, ALL_FIELDS)) {
+        } else if is_short_number(json)
+            || (parse_float(json).is_some() && (fits_float(json) || is_in(&self.floats, ALL_FIELDS)))
+        {
             // A number without a suffix is a float.
             out.push_str(json);
             Ok(Some(FieldType::Number))
@@ -218,6 +221,10 @@ impl LineFormat {
             ))
         }
     }
+}
+
+fn is_in(names: &[String], name: &str) -> bool {
+    names.iter().any(|listed| listed == name)
 }
 
 /// Whether a float keeps all digits before the decimal point of a number within its range.
@@ -231,20 +238,23 @@ fn fits_float(json: &str) -> bool {
     whole.len() <= EXACT_FLOAT_DIGITS || whole.parse::<f64>().is_ok_and(is_written)
 }
 
+/// Whether a JSON number has so few digits that a float holds them all. Most numbers then need no parsing.
+fn is_short_number(json: &str) -> bool {
+    json.len() <= EXACT_FLOAT_DIGITS && json.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'-'))
+}
+
 fn same_name(name: &str) -> String {
     format!("two values would have the field name {name:?}: give them other names with select")
 }
 
 /// The strings, numbers and booleans of the body. The name of a nested value is its path, joined by underscores.
-fn fields_of<'a>(
-    output: &Output,
-    body: Option<&'a JsonText>,
-) -> Result<BTreeMap<String, &'a JsonText>, String> {
+fn fields_of<'a>(output: &Output, body: Option<&'a JsonText>) -> Result<Fields<'a>, String> {
     let members = body.and_then(JsonText::members).ok_or("the body is not a JSON object")?;
     if members.iter().any(|(_, value)| output.is_binary_body(value)) {
         return Err("the line protocol can't hold a binary body".to_owned());
     }
-    let mut pending: Vec<_> = members.iter().map(|(name, value)| (name.clone(), value)).collect();
+    let mut pending: Vec<_> =
+        members.iter().map(|(name, value)| (Cow::Borrowed(name.as_str()), value)).collect();
     let mut fields = BTreeMap::new();
     let mut name_bytes = 0;
     while let Some((name, value)) = pending.pop() {
@@ -270,7 +280,7 @@ fn fields_of<'a>(
         if name_bytes > output.parse_bytes_max / MEMORY_DIVISOR {
             return Err("the names of the nested fields are too long for the node's memory limit".to_owned());
         }
-        pending.extend(children.into_iter().map(|(key, child)| (format!("{name}_{key}"), child)));
+        pending.extend(children.into_iter().map(|(key, child)| (Cow::Owned(format!("{name}_{key}")), child)));
     }
     Ok(fields)
 }
@@ -295,6 +305,12 @@ fn write_key(name: &str, out: &mut String) -> Result<(), String> {
 /// Writes unquoted text. The protocol has no escape for a control character there, and databases disagree about
 /// backslashes.
 fn write_name(what: &str, text: &str, escaped: &[char], out: &mut String) -> Result<(), String> {
+    if !text.is_empty()
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.'))
+    {
+        out.push_str(text);
+        return Ok(());
+    }
     if text.is_empty() || text.contains(|character: char| character == '\\' || character.is_control()) {
         return Err(format!("{what} is empty, or has a backslash or a control character"));
     }
@@ -309,12 +325,14 @@ fn write_name(what: &str, text: &str, escaped: &[char], out: &mut String) -> Res
 
 fn write_string(text: &str, out: &mut String) {
     out.push('"');
-    for character in text.chars() {
-        match character {
-            '"' => out.push_str("\\\""),
-            '\\' => out.push_str("\\\\"),
-            other => out.push(other),
+    let mut start = 0;
+    for (at, byte) in text.bytes().enumerate() {
+        if matches!(byte, b'"' | b'\\') {
+            out.push_str(&text[start..at]);
+            out.push('\\');
+            start = at;
         }
     }
+    out.push_str(&text[start..]);
     out.push('"');
 }
