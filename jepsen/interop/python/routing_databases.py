@@ -242,6 +242,59 @@ def defaults():
         equal(server.rows(f"SELECT {counts} FROM mixed"), [{"tokens": 5, "statements": 2}], "the counts")
 
 
+@case("routing.postgres.large_batches", "lone")
+def large_batches():
+    """A large batch stores the same values with COPY as with INSERT, which a view and row security need."""
+    device = runner.device(prefix="pg-large")
+    tables = ["copied", "guarded", "viewed"]
+    select = "$item.n, $item.note, $item.doc, $item.at"
+    notes = [AWKWARD, "a\tb\r\n\\.\n", "\\N", "", None]
+    items = [{"n": n, "note": notes[n % 5], "doc": [notes[n % 5]], "at": 1798510101} for n in range(600)]
+    with postgres() as server:
+        server.execute(
+            "CREATE TABLE copied (n int CHECK (n < 1000), note text, doc jsonb, at timestamptz,"
+            " command text DEFAULT split_part(current_query(), ' ', 1));"
+            "CREATE TABLE guarded (LIKE copied INCLUDING ALL); CREATE TABLE hidden (LIKE copied INCLUDING ALL);"
+            "ALTER TABLE guarded ENABLE ROW LEVEL SECURITY; CREATE POLICY anyone ON guarded USING (true);"
+            "CREATE VIEW viewed AS SELECT * FROM hidden;"
+            "GRANT CREATE ON SCHEMA public TO hub; GRANT INSERT ON copied, guarded, viewed TO hub"
+        )
+        routes = [route(device, table, each="$body.all", select=select) for table in tables]
+        with routing(routes, {table: server.endpoint(table) for table in tables}):
+            send(device, {"all": items})
+            wait_until_delivered(tables, len(items))
+            for table, command in zip(tables, ["COPY", "INSERT", "INSERT"], strict=True):
+                query = f"SELECT n, note, doc, extract(epoch FROM at)::bigint AS at, command FROM {table} ORDER BY n"
+                equal(server.rows(query), [{**item, "command": command} for item in items], table)
+            send(device, {"all": [*items, {**items[0], "n": 1000}]})
+            wait_until_delivered(tables, 2 * len(items))
+            [letter] = until("the dead letter", lambda: dead_letters("copied"))
+            assert "SQLSTATE 23514" in letter["reason"], letter["reason"]
+            equal(server.rows("SELECT count(*) AS rows FROM copied"), [{"rows": 2 * len(items)}], "rows")
+
+
+@case("routing.postgres.partitions", "lone")
+def partitions():
+    """A row waits for its partition, while the rows of other senders are stored."""
+    early, other = runner.device(prefix="pg-early"), runner.device(prefix="pg-other")
+    routes = [{**route(device, "daily", select="$body.day"), "name": device["deviceId"]} for device in (early, other)]
+    with postgres() as server:
+        server.execute(
+            "CREATE TABLE daily (day int) PARTITION BY LIST (day);"
+            "CREATE TABLE first PARTITION OF daily FOR VALUES IN (1);"
+            "GRANT CREATE ON SCHEMA public TO hub; GRANT INSERT ON daily TO hub"
+        )
+        with routing(routes, {"daily": server.endpoint("daily")}):
+            send(early, {"day": 2})
+            wait_for_error("daily", "no partition")
+            send(other, {"day": 1})
+            wait_until_delivered(["daily"], 1)
+            equal(dead_letters("daily"), [], "dead letters")
+            server.execute("CREATE TABLE second PARTITION OF daily FOR VALUES IN (2)")
+            wait_until_delivered(["daily"], 2)
+        equal(server.rows("SELECT day FROM daily ORDER BY day"), [{"day": 1}, {"day": 2}], "rows")
+
+
 @case("routing.postgres.times", "lone")
 def times():
     """The server's time zone and date style apply only to an endpoint that asks for them."""

@@ -8,11 +8,13 @@
 //! leader stores its term in the row `<endpoint>/leader`, so that no earlier leader inserts those messages too.
 //!
 //! Invariants:
-//! 1. Message data reaches the server only as a parameter. Names in statements are quoted.
+//! 1. Message data reaches the server only as a parameter or as the data of `COPY`. Names in statements are quoted.
 //! 2. A connection returns to the pool only outside a transaction. A cancelled delivery closes its connection.
+//! 3. Statements that don't need each other's results are sent together. The first error counts, because it causes the others.
 
 mod columns;
 mod connection;
+mod copy;
 mod defaults;
 mod rows;
 #[cfg(test)]
@@ -24,16 +26,18 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_hub::grid::guid_of;
+use fleetline_outbound::{Lease, Pool};
 use fleetline_routes::setting::{OnConflict, Postgres};
 use fleetline_routes::{Output, Position};
 use fleetline_types::{PartitionId, Term};
-use parking_lot::Mutex;
+use futures::future::{OptionFuture, join, join3, try_join};
 use tokio_postgres::Client;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::types::{ToSql, Type};
 
 use self::columns::Columns;
 use self::connection::{Connection, Connector};
+use self::copy::Copyable;
 use self::defaults::Defaults;
 use self::times::Times;
 use self::upsert::Upsert;
@@ -44,6 +48,8 @@ const CONNECTIONS_MAX: usize = 4;
 const LINGER: Duration = Duration::from_millis(200);
 /// The shortest time after which a transaction that holds up other senders is cancelled.
 const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// How long a connection from the pool may take to answer [`BEGIN`], before a new connection replaces it.
+const REUSE_TIMEOUT: Duration = Duration::from_secs(3);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time limit of a whole delivery. It is longer than the server's limits in [`BEGIN`], whose errors say more.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -80,6 +86,14 @@ enum Job {
     Release(Position),
 }
 
+/// The results of the statements at the start of a transaction.
+struct Start {
+    /// The locked position of the batch, if it has one.
+    stored: Position,
+    columns: Columns,
+    copyable: Copyable,
+}
+
 /// A table and the connections to its server.
 pub(super) struct PostgresTable {
     context: Context,
@@ -91,8 +105,7 @@ pub(super) struct PostgresTable {
     on_conflict: &'static str,
     upsert: Option<Upsert>,
     times: Times,
-    /// [`Limits::in_flight`] limits their number.
-    idle: Mutex<Vec<Connection>>,
+    pool: Pool<Connection>,
 }
 
 impl PostgresTable {
@@ -112,69 +125,108 @@ impl PostgresTable {
             },
             upsert: Upsert::of(setting),
             times: Times::of(setting)?,
-            idle: Mutex::default(),
+            pool: Pool::default(),
         })
     }
 
     async fn run(&self, job: Job, batch: Batch<'_>) -> Result<(), Failure> {
-        tokio::time::timeout(DELIVERY_TIMEOUT, self.run_connected(job, batch)).await.unwrap_or_else(|_| {
-            let seconds = DELIVERY_TIMEOUT.as_secs();
-            Err(Failure::endpoint(format!("PostgreSQL didn't answer within {seconds} s")))
-        })
+        let outcome = tokio::time::timeout(DELIVERY_TIMEOUT, self.run_connected(job, batch)).await;
+        outcome.map_err(|_| unanswered(DELIVERY_TIMEOUT))?
     }
 
     /// A connection that has failed is closed, so the next attempt looks for missing tables again.
     async fn run_connected(&self, job: Job, batch: Batch<'_>) -> Result<(), Failure> {
-        let connection = self.connection(batch).await?;
-        let outcome = self.transact(&connection.client, job, batch).await;
+        if let Some(connection) = self.pool.take(&(), |connection| !connection.client.is_closed())
+            && let Ok(start) = self.begin(&connection.client, job, batch, REUSE_TIMEOUT).await
+        {
+            return self.complete(connection, job, batch, start?).await;
+        }
+        let connection = self.pool.lease((), self.connector.connect().await?);
+        let client = &connection.client;
+        create_if_missing(client, &self.positions, POSITIONS_COLUMNS).await.map_err(failed)?;
+        if self.upsert.is_none() && batch.outputs.iter().any(|output| output.selected.is_none()) {
+            create_if_missing(client, &self.table, MESSAGES_COLUMNS).await.map_err(failed)?;
+        }
+        let start = self.begin(client, job, batch, DELIVERY_TIMEOUT).await??;
+        self.complete(connection, job, batch, start).await
+    }
+
+    /// Begins the transaction, locks the batch's position and reads the catalog, in one round trip. The outer error means that
+    /// the server hasn't begun the transaction within `limit`.
+    async fn begin(
+        &self,
+        client: &Client,
+        job: Job,
+        batch: Batch<'_>,
+        limit: Duration,
+    ) -> Result<Result<Start, Failure>, Failure> {
+        // The server continues a statement after its call was cancelled, and would keep the position locked.
+        let timeout_ms = batch.call_timeout.unwrap_or(STATEMENT_TIMEOUT).min(STATEMENT_TIMEOUT).as_millis();
+        let statement = format!("{BEGIN}; SET LOCAL statement_timeout = {timeout_ms}");
+        let begun = async {
+            let outcome = tokio::time::timeout(limit, client.batch_execute(&statement)).await;
+            outcome.map_err(|_| unanswered(limit))?.map_err(failed)
+        };
+        let started = async { Ok(self.start(client, job, batch).await) };
+        try_join(begun, started).await.map(|((), start)| start)
+    }
+
+    async fn start(&self, client: &Client, job: Job, batch: Batch<'_>) -> Result<Start, Failure> {
+        let name = self.position_name(batch).filter(|_| matches!(job, Job::Store));
+        let has_select = batch.outputs.iter().any(|output| output.selected.is_some());
+        let is_plain = self.upsert.is_none() && self.on_conflict.is_empty();
+        let may_copy = has_select && is_plain && batch.outputs.len() >= copy::ROWS_MIN;
+        let mut columns = Columns::new(self.times.clone());
+        let lock = name.as_deref().map(|name| self.lock(client, (name, batch.partition), 0));
+        let read = if has_select { Some(columns.read(client, &self.table)) } else { None };
+        let copyable = may_copy.then(|| Copyable::read(client, &self.table));
+        let (stored, read, copyable) =
+            join3(OptionFuture::from(lock), OptionFuture::from(read), OptionFuture::from(copyable)).await;
+        let stored = stored.transpose()?.unwrap_or_default();
+        read.transpose().map_err(failed)?;
+        Ok(Start { stored, columns, copyable: copyable.transpose().map_err(failed)?.unwrap_or_default() })
+    }
+
+    /// Ends the transaction, and returns its connection to the pool unless it has failed.
+    async fn complete(
+        &self,
+        connection: Lease<'_, Connection>,
+        job: Job,
+        batch: Batch<'_>,
+        start: Start,
+    ) -> Result<(), Failure> {
+        let outcome = self.transact(&connection.client, job, batch, &start).await;
         let is_reusable = match &outcome {
             Ok(()) => true,
             Err(Failure::Refused { .. }) => connection.client.batch_execute("ROLLBACK").await.is_ok(),
             Err(_) => false,
         };
         if is_reusable {
-            self.idle.lock().push(connection);
+            connection.release();
         }
         outcome
     }
 
-    async fn connection(&self, batch: Batch<'_>) -> Result<Connection, Failure> {
-        if let Some(connection) = self.idle_connection() {
-            return Ok(connection);
-        }
-        let connection = self.connector.connect().await?;
-        let client = &connection.client;
-        create_if_missing(client, &self.positions, POSITIONS_COLUMNS).await.map_err(failed)?;
-        if self.upsert.is_none() && batch.outputs.iter().any(|output| output.selected.is_none()) {
-            create_if_missing(client, &self.table, MESSAGES_COLUMNS).await.map_err(failed)?;
-        }
-        Ok(connection)
-    }
-
-    fn idle_connection(&self) -> Option<Connection> {
-        let mut idle = self.idle.lock();
-        idle.retain(|connection| !connection.client.is_closed());
-        idle.pop()
-    }
-
-    async fn transact(&self, client: &Client, job: Job, batch: Batch<'_>) -> Result<(), Failure> {
-        // The server continues a statement after its call was cancelled, and would keep the position locked.
-        let timeout_ms = batch.call_timeout.unwrap_or(STATEMENT_TIMEOUT).min(STATEMENT_TIMEOUT).as_millis();
-        let begin = format!("{BEGIN}; SET LOCAL statement_timeout = {timeout_ms}");
-        client.batch_execute(&begin).await.map_err(failed)?;
+    async fn transact(
+        &self,
+        client: &Client,
+        job: Job,
+        batch: Batch<'_>,
+        start: &Start,
+    ) -> Result<(), Failure> {
         let mut outdated = 0;
         let end = match job {
             Job::Store => {
-                let stored = match self.position_name(batch) {
-                    Some(name) => self.advance(client, &name, batch).await?,
-                    None => Position::default(),
-                };
-                let first = batch.outputs.partition_point(|output| stored.covers(output));
-                outdated = self.insert_from(client, batch.outputs, first).await?;
+                let first = batch.outputs.partition_point(|output| start.stored.covers(output));
+                let advance = self.advance(client, batch, start.stored);
+                let (advanced, inserted) =
+                    join(advance, self.insert_from(client, batch.outputs, first, start)).await;
+                advanced?;
+                outdated = inserted?;
                 "COMMIT"
             }
             Job::Rehearse => {
-                self.insert_from(client, batch.outputs, 0).await?;
+                self.insert_from(client, batch.outputs, 0, start).await?;
                 "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK"
             }
             Job::Release(output) => {
@@ -191,12 +243,20 @@ impl PostgresTable {
     }
 
     /// Returns how many of the outputs have changed no row.
-    async fn insert_from(&self, client: &Client, outputs: &[Output], first: usize) -> Result<u64, Failure> {
-        let mut columns = Columns::new(self.times.clone());
-        if outputs[first..].iter().any(|output| output.selected.is_some()) {
-            columns.read(client, &self.table).await.map_err(failed)?;
+    async fn insert_from(
+        &self,
+        client: &Client,
+        outputs: &[Output],
+        first: usize,
+        start: &Start,
+    ) -> Result<u64, Failure> {
+        let Start { columns, copyable, .. } = start;
+        let mut unchanged = outputs[first..].len() as u64;
+        if let Some(rows) = copyable.rows(&outputs[first..], columns) {
+            let stored = rows.store(client, &self.table).await.map_err(refused_or_failed)?;
+            return Ok(unchanged.saturating_sub(stored));
         }
-        let rows = rows::make(&outputs[first..], &columns, self.upsert.as_ref())
+        let rows = rows::make(&outputs[first..], columns, self.upsert.as_ref())
             .map_err(|(index, reason)| Failure::refused_at(first + index, reason))?;
         // An upsert must know which fields a row has, so it needs a statement for each set of fields.
         let defaults = if self.upsert.is_none() && rows::differ(&rows) {
@@ -208,10 +268,9 @@ impl PostgresTable {
         if self.upsert.is_some() && !groups.is_empty() {
             self.lock_for_upsert(client, groups.len()).await.map_err(failed)?;
         }
-        let mut unchanged = outputs[first..].len() as u64;
         for rows in groups {
             let statement = match &self.upsert {
-                Some(upsert) => rows.upsert_statement(&self.table, upsert, &columns),
+                Some(upsert) => rows.upsert_statement(&self.table, upsert, columns),
                 None => rows.insert_statement(&self.table, &defaults) + self.on_conflict,
             };
             let json = rows.into_json();
@@ -291,10 +350,10 @@ impl PostgresTable {
         stored.ok_or_else(|| Failure::endpoint(format!("PostgreSQL didn't write a row of {POSITIONS_TABLE}")))
     }
 
-    /// Locks a position, moves it past the batch, and returns its earlier value.
-    async fn advance(&self, client: &Client, name: &str, batch: Batch<'_>) -> Result<Position, Failure> {
-        let key = (name, batch.partition);
-        let stored = self.lock(client, key, 0).await?;
+    /// Moves the locked position of a batch from `stored` past the batch.
+    async fn advance(&self, client: &Client, batch: Batch<'_>, stored: Position) -> Result<(), Failure> {
+        let Some(name) = self.position_name(batch) else { return Ok(()) };
+        let key = (name.as_str(), batch.partition);
         let end = batch.outputs.last().map_or(stored, |last| stored.advanced_to(Position::after(last)));
         if end != stored {
             let (offset, index) = to_columns(end);
@@ -308,7 +367,7 @@ impl PostgresTable {
             let moved = self.query_position(client, &update, key, &numbers).await?;
             moved.ok_or_else(|| Failure::endpoint("the partition has a later leader"))?;
         }
-        Ok(stored)
+        Ok(())
     }
 
     /// Stores the leader's term, unless the output is stored. The lock waits for a commit whose answer was lost.
@@ -381,11 +440,24 @@ fn is_caused_by_row(state: &SqlState) -> bool {
     ["22", "23", "54", "P0001"].into_iter().any(|class| state.code().starts_with(class))
 }
 
+/// Whether a partitioned table has no partition for a row yet. The code is that of a violated check, and the message can be
+/// translated. No later partition would take a row without a value for the key.
+fn lacks_partition(error: &DbError) -> bool {
+    let has_no_key = error.detail().is_some_and(|detail| detail.contains("= (null)"));
+    error.routine() == Some("ExecFindPartition") && !has_no_key
+}
+
 fn refused_or_failed(error: tokio_postgres::Error) -> Failure {
     match error.as_db_error() {
-        Some(refusal) if is_caused_by_row(refusal.code()) => Failure::refused(describe(&error)),
+        Some(refusal) if is_caused_by_row(refusal.code()) && !lacks_partition(refusal) => {
+            Failure::refused(describe(&error))
+        }
         _ => failed(error),
     }
+}
+
+fn unanswered(limit: Duration) -> Failure {
+    Failure::endpoint(format!("PostgreSQL didn't answer within {} s", limit.as_secs()))
 }
 
 fn failed(error: tokio_postgres::Error) -> Failure {

@@ -64,7 +64,6 @@ impl Connector {
         let socket = self.rule.connect(&self.host, self.port).await;
         let socket =
             socket.map_err(|error| Failure::endpoint(format!("cannot connect to PostgreSQL: {error}")))?;
-        socket.set_nodelay(true).map_err(Failure::endpoint)?;
         let mut tls = MakeRustlsConnect::new(tls_config(self.authority.as_deref())?);
         let tls =
             MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, &self.host).map_err(Failure::endpoint)?;

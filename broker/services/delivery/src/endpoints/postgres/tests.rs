@@ -249,7 +249,7 @@ async fn a_server_that_closes_the_connection_fails_the_endpoint() {
     // The length and the code of an SSLRequest.
     assert_eq!(request, (8 << 32) | 80_877_103);
     assert!(matches!(outcome, Err(Failure::Endpoint { .. })), "{outcome:?}");
-    assert!(table.idle.lock().is_empty());
+    assert!(table.pool.take(&(), |_| true).is_none());
 }
 
 #[test]
