@@ -48,7 +48,7 @@ use tokio::time::Instant;
 pub use self::worker_kinds::HAS_WEBASSEMBLY;
 pub(crate) use self::worker_kinds::Kinds;
 use crate::control_group::Control;
-use crate::health::issues::{ServiceIssues, ServiceMetrics};
+use crate::health::issues::ServiceIssues;
 use crate::hub::read_counter::ReadTotals;
 use crate::hub_name;
 use crate::maintenance::holds::led_replicas;
@@ -214,9 +214,9 @@ impl NodeServices {
         Box::new(self.all.health_issues())
     }
 
-    /// Sets the services' gauges for one scrape.
-    pub(crate) fn metrics_recorder(&self) -> ServiceMetrics {
-        Box::new(self.all.metrics_recorder())
+    /// Answers each scrape for the services.
+    pub(crate) fn metrics(&self) -> fleetline_runtime::ServiceMetrics {
+        self.all.metrics()
     }
 
     /// Runs the services until the set is dropped.

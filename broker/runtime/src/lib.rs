@@ -69,4 +69,4 @@ pub mod visible_start;
 pub use codec::Codec;
 pub use documents::Table;
 pub use fleetline_hub::open_calls;
-pub use service::{Service, Services};
+pub use service::{Service, ServiceMetrics, Services};

@@ -5,6 +5,7 @@
 //! [open calls](crate::open_calls), calls [`Service::drain`], closes its client connections, calls [`Service::stop`] and
 //! cancels `run`.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
@@ -45,11 +46,32 @@ pub trait Service: Send + Sync + 'static {
     /// Sets the gauges whose subjects can disappear. This is called for each scrape, so it must answer from memory.
     fn record_metrics(&self) {}
 
+    /// Whether the labels of a metric series name something that the service no longer has. Each scrape asks this for the series
+    /// with a label of `broker/telemetry/src/subjects.rs`, and drops them.
+    fn is_series_obsolete(&self, _labels: &BTreeMap<&str, &str>) -> bool {
+        false
+    }
+
     /// The node begins to shut down: finish the work in progress, and send clients to other nodes.
     async fn drain(&self) {}
 
     /// All client connections have ended: stop the tasks that served them.
     fn stop(&self) {}
+}
+
+/// Answers a scrape for all services. It doesn't keep them alive.
+pub struct ServiceMetrics(Vec<Weak<dyn Service>>);
+
+impl ServiceMetrics {
+    /// See [`Service::record_metrics`].
+    pub fn record(&self) {
+        self.0.iter().filter_map(Weak::upgrade).for_each(|service| service.record_metrics());
+    }
+
+    /// See [`Service::is_series_obsolete`].
+    pub fn is_obsolete(&self, labels: &BTreeMap<&str, &str>) -> bool {
+        self.0.iter().filter_map(Weak::upgrade).any(|service| service.is_series_obsolete(labels))
+    }
 }
 
 /// The services of a node.
@@ -85,10 +107,9 @@ impl Services {
         }
     }
 
-    /// A function that calls [`Service::record_metrics`] of all services. It doesn't keep the services alive.
-    pub fn metrics_recorder(&self) -> impl Fn() + Send + Sync + use<> {
-        let services: Vec<Weak<dyn Service>> = self.0.iter().map(Arc::downgrade).collect();
-        move || services.iter().filter_map(Weak::upgrade).for_each(|service| service.record_metrics())
+    /// The metrics of all services.
+    pub fn metrics(&self) -> ServiceMetrics {
+        ServiceMetrics(self.0.iter().map(Arc::downgrade).collect())
     }
 
     /// Runs all services until `tasks` is shut down or dropped.

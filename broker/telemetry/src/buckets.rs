@@ -6,7 +6,7 @@
 use metrics::Unit;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 
-use crate::definitions::{DEFINITIONS, Kind};
+use crate::definitions::{DEFINITIONS, Definition, Kind};
 
 /// From the sync of a fast disk to the move of a large replica.
 const SECONDS: &[f64] = &[
@@ -15,12 +15,16 @@ const SECONDS: &[f64] = &[
 ];
 const COUNTS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0, 16384.0];
 
+/// The upper bounds of a histogram's buckets.
+pub(crate) fn bounds_of(metric: &Definition) -> &'static [f64] {
+    if metric.unit == Unit::Seconds { SECONDS } else { COUNTS }
+}
+
 /// An exporter that has buckets for every histogram.
 pub(crate) fn exporter() -> Result<PrometheusBuilder, BuildError> {
     let mut histograms = DEFINITIONS.iter().filter(|metric| metric.kind == Kind::Histogram);
     histograms.try_fold(PrometheusBuilder::new(), |builder, metric| {
-        let buckets = if metric.unit == Unit::Seconds { SECONDS } else { COUNTS };
-        builder.set_buckets_for_metric(Matcher::Full(metric.name.to_owned()), buckets)
+        builder.set_buckets_for_metric(Matcher::Full(metric.name.to_owned()), bounds_of(metric))
     })
 }
 

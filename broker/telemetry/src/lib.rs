@@ -12,11 +12,13 @@ mod escaping;
 pub mod export;
 mod initial_values;
 mod node_names;
+mod subjects;
 #[cfg(test)]
 mod test_sources;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
+use std::sync::Arc;
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tracing_subscriber::filter::{FilterExt, LevelFilter, filter_fn};
@@ -27,6 +29,8 @@ use tracing_subscriber::{EnvFilter, Registry};
 use crate::escaping::{EscapedFields, EscapedJson};
 use crate::export::Exports;
 pub use crate::node_names::name_node;
+pub use crate::subjects::IsDeleted;
+use crate::subjects::{SplitRecorder, SubjectSeries};
 
 /// The target of the warning about the log filter, which that filter must not hide.
 const FILTER_TARGET: &str = "log_level";
@@ -35,6 +39,7 @@ const FILTER_TARGET: &str = "log_level";
 #[derive(Clone)]
 pub struct Metrics {
     handle: PrometheusHandle,
+    subjects: Arc<SubjectSeries>,
 }
 
 impl Metrics {
@@ -43,28 +48,34 @@ impl Metrics {
     /// # Errors
     /// When one is installed already.
     pub fn install() -> Result<Metrics, String> {
-        let installed = buckets::exporter().and_then(|exporter| exporter.install_recorder());
-        let handle = installed.map_err(|error| error.to_string())?;
+        let exporter = buckets::exporter().map_err(|error| error.to_string())?.build_recorder();
+        let (handle, subjects) = (exporter.handle(), Arc::<SubjectSeries>::default());
+        let recorder = SplitRecorder { subjects: subjects.clone(), exporter };
+        metrics::set_global_recorder(recorder).map_err(|error| error.to_string())?;
         definitions::describe();
         initial_values::register();
-        Ok(Metrics { handle })
+        Ok(Metrics { handle, subjects })
     }
 
     /// All metrics as Prometheus text.
     pub fn render(&self) -> String {
-        self.handle.run_upkeep();
-        self.handle.render()
+        self.render_except(&|_| false)
     }
 
-    /// Like [`Metrics::render`], and adds the gauges that `record` sets to this text only. The process's recorder never forgets a
-    /// series, so this is for gauges whose subjects can disappear.
-    pub fn render_with(&self, record: impl FnOnce()) -> String {
+    fn render_except(&self, is_deleted: &IsDeleted<'_>) -> String {
+        self.handle.run_upkeep();
+        self.handle.render() + self.subjects.render(is_deleted).as_str()
+    }
+
+    /// Like [`Metrics::render`], but drops the series of deleted endpoints, bridges, rules, apps and workflows. It also adds the
+    /// gauges that `record` sets, to this text only.
+    pub fn render_with(&self, is_deleted: &IsDeleted<'_>, record: impl FnOnce()) -> String {
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, || {
             definitions::describe();
             record();
         });
-        self.render() + recorder.handle().render().as_str()
+        self.render_except(is_deleted) + recorder.handle().render().as_str()
     }
 
     /// The gauges that have no labels, by name.
@@ -209,9 +220,12 @@ mod tests {
 
     #[test]
     fn a_gauge_of_one_scrape_is_missing_from_the_next() {
-        let served = Metrics { handle: PrometheusBuilder::new().build_recorder().handle() };
+        let served = Metrics {
+            handle: PrometheusBuilder::new().build_recorder().handle(),
+            subjects: std::sync::Arc::default(),
+        };
         let leading = |partition: &'static str| {
-            served.render_with(|| {
+            served.render_with(&|_| false, || {
                 metrics::gauge!("fleetline_partition_leads", "partition" => partition).set(1.0)
             })
         };

@@ -12,10 +12,11 @@ impl Health {
         self.record_gauges();
         #[cfg(tokio_unstable)]
         record_task_polls();
-        metrics.render_with(|| {
+        let services = self.service_metrics.get();
+        metrics.render_with(&|labels| services.is_some_and(|services| services.is_obsolete(labels)), || {
             self.record_partitions();
-            if let Some(record) = self.service_metrics.get() {
-                record();
+            if let Some(services) = services {
+                services.record();
             }
         })
     }

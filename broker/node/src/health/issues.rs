@@ -17,6 +17,7 @@ use fleetline_hub::memory_pool::MemoryPool;
 use fleetline_hub::stream::{Hub, Metadata};
 use fleetline_partition::HubTime;
 use fleetline_raft_driver::Driver;
+use fleetline_runtime::ServiceMetrics;
 use fleetline_settings::migration;
 use fleetline_telemetry::definitions::DEFINITIONS;
 use parking_lot::Mutex;
@@ -52,8 +53,6 @@ pub(crate) type Gauges = Arc<dyn Fn() -> BTreeMap<String, f64> + Send + Sync>;
 
 /// Returns the health issues of the node's services.
 pub(crate) type ServiceIssues = Box<dyn Fn() -> Vec<Finding> + Send + Sync>;
-/// Sets the gauges of the node's services.
-pub(crate) type ServiceMetrics = Box<dyn Fn() + Send + Sync>;
 
 /// Finds the health issues of this node.
 pub(crate) struct Health {

@@ -125,7 +125,7 @@ impl Node {
             kafka: kafka.clone(),
         });
         hub.admin.health.services.get_or_init(|| services.health_issues());
-        hub.admin.health.service_metrics.get_or_init(|| services.metrics_recorder());
+        hub.admin.health.service_metrics.get_or_init(|| services.metrics());
         let gate = node.two_hubs.gate.clone();
         let mut mounts = services.http_routes();
         mounts.insert(0, gate.clone());

@@ -99,6 +99,12 @@ impl Service for Functions {
         issues
     }
 
+    fn is_series_obsolete(&self, labels: &BTreeMap<&str, &str>) -> bool {
+        let Some(app) = labels.get("app") else { return false };
+        let Some(app) = self.apps.get(app) else { return true };
+        labels.get("function").is_some_and(|name| !app.functions.iter().any(|spec| spec.name == *name))
+    }
+
     async fn drain(&self) {
         Functions::stop(self).await;
     }

@@ -336,6 +336,11 @@ impl Service for Monitors {
         issues
     }
 
+    fn is_series_obsolete(&self, labels: &BTreeMap<&str, &str>) -> bool {
+        let exists = |rule: &str| self.cluster.devices().settings().get(&ALARM_RULES).contains_key(rule);
+        labels.get("rule").is_some_and(|rule| !exists(rule))
+    }
+
     fn record_metrics(&self) {
         let mut active: BTreeMap<String, u64> = BTreeMap::new();
         let (mut lag, mut incidents, mut requests) = (Duration::ZERO, 0, 0);

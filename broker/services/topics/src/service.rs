@@ -20,6 +20,7 @@ use fleetline_runtime::health::{Finding, Outages, logins_deferred};
 use fleetline_runtime::readers::Readers;
 use fleetline_runtime::resources::Resources;
 use fleetline_runtime::rpc::{Router, ServiceId};
+use fleetline_settings::definitions::mqtt_bridges::MQTT_BRIDGES;
 use fleetline_topics::message::{ONCE, Outgoing};
 use fleetline_topics::names::InvalidTopic;
 use fleetline_types::{NodeId, Offset, PartitionId, TimestampMs};
@@ -461,6 +462,12 @@ impl PendingWakeups {
 impl Service for Topics {
     async fn run(self: Arc<Self>) {
         Topics::run(self).await;
+    }
+
+    fn is_series_obsolete(&self, labels: &BTreeMap<&str, &str>) -> bool {
+        labels
+            .get("bridge")
+            .is_some_and(|name| !self.devices.settings().get(&MQTT_BRIDGES).contains_key(*name))
     }
 
     fn resources(self: Arc<Self>) -> Vec<Arc<dyn Resources>> {

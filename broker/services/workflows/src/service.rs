@@ -1,5 +1,6 @@
 //! [`Workflows`], which joins the parts of this crate into a service of the node, and reports their health.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -77,6 +78,14 @@ impl Service for Workflows {
 
     fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
         vec![self.engine.readers()]
+    }
+
+    fn is_series_obsolete(&self, labels: &BTreeMap<&str, &str>) -> bool {
+        let Some((app, name)) = labels.get("workflow").and_then(|id| id.split_once('/')) else {
+            return false;
+        };
+        let catalog = self.api.apps.catalog();
+        catalog.is_complete && catalog.apps.get(app).is_none_or(|app| app.workflow(name).is_none())
     }
 
     fn health_issues(&self) -> Vec<Finding> {
