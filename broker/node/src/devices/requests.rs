@@ -110,7 +110,9 @@ impl NodeDevices {
             hosted.read_barrier().await?;
         }
         let is_long = is_long(&question);
-        let end = if matches!(question, Request::Documents(_)) { hosted.head().next.0 } else { 0 };
+        let is_of_documents = matches!(question, Request::Documents(_));
+        let _turn = if is_long && is_of_documents { self.searches.listing_turn().await } else { None };
+        let end = if is_of_documents { hosted.head().next.0 } else { 0 };
         let hosted = hosted.clone();
         let now_ms = self.clock.wall().0;
         let read = move || answers(&hosted, now_ms).answer(&question);

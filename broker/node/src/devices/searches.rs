@@ -4,6 +4,7 @@
 //! and they don't delay queries that an index answers.
 //!
 //! Users' queries and the hub's own searches have separate limits, so queries can't starve jobs, configurations and rollouts.
+//! Listings of documents have a limit too, because services start thousands of them at once.
 
 use std::sync::Arc;
 
@@ -17,6 +18,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const SHORT_RUNNING_MAX: usize = 4;
 /// Scan requests of one [`Origin`] that run or wait. A query has up to four, so this is room for 16 queries.
 const SCANS_MAX: usize = 64;
+
+/// Pages of documents that are read at once. Each takes a thread, which then stays for as long as the pool is in use.
+const LISTINGS_MAX: usize = 4;
 
 /// The origin of a search.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,6 +41,7 @@ pub(super) struct Searches {
     queries: Limits,
     hub: Limits,
     scan: Arc<Semaphore>,
+    listings: Arc<Semaphore>,
 }
 
 /// The limits of one [`Origin`].
@@ -64,7 +69,12 @@ impl Searches {
         metrics::gauge!("fleetline_query_scans_max").set(SCANS_MAX as f64);
         let permits = |count| Arc::new(Semaphore::new(count));
         let limits = || Limits { short: permits(SHORT_RUNNING_MAX), places: permits(SCANS_MAX) };
-        Searches { queries: limits(), hub: limits(), scan: permits(1) }
+        Searches { queries: limits(), hub: limits(), scan: permits(1), listings: permits(LISTINGS_MAX) }
+    }
+
+    /// Waits for the turn to read a page of documents.
+    pub(super) async fn listing_turn(&self) -> Option<OwnedSemaphorePermit> {
+        self.listings.clone().acquire_owned().await.ok()
     }
 
     /// Runs `search` when its turn comes. A scan is refused if too many wait.
