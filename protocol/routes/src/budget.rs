@@ -110,9 +110,8 @@ pub(crate) struct Budget {
 ///
 /// `bytes_max` is the memory of the whole budget. Endpoints call this where they can't await.
 pub(crate) fn within<T>(bytes_max: usize, mut work: impl FnMut(&Budget) -> T) -> T {
-    let threads = THREADS.get();
     {
-        let small = Budget::small(bytes_max, threads.map_or(0, |threads| threads.workers).max(WORKERS_MIN));
+        let small = Budget::of_worker(bytes_max);
         let result = work(&small);
         if !small.must_repeat() {
             return result;
@@ -123,7 +122,7 @@ pub(crate) fn within<T>(bytes_max: usize, mut work: impl FnMut(&Budget) -> T) ->
         work(&Budget::whole(bytes_max))
     };
     let mut result = None;
-    if let Some(threads) = threads {
+    if let Some(threads) = THREADS.get() {
         (threads.run_blocking)(&mut || result = Some(in_turn()));
     }
     result.unwrap_or_else(in_turn)
@@ -138,6 +137,11 @@ impl Budget {
             free_work: Cell::new(WORK_MAX),
             exceeded: Cell::new(None),
         }
+    }
+
+    /// The small budget of one of this node's threads.
+    pub(crate) fn of_worker(bytes_max: usize) -> Budget {
+        Budget::small(bytes_max, THREADS.get().map_or(0, |threads| threads.workers).max(WORKERS_MIN))
     }
 
     pub(crate) fn small(bytes_max: usize, workers: usize) -> Budget {

@@ -15,7 +15,8 @@
 //! Invariants:
 //! 1. The outputs depend only on the rules, the record and the [`Inputs`], so a repeated read gives the same outputs.
 //! 2. A message that matches a route without a window always has an output. If the output can't be made, it has a [`defect`](Output::defect).
-//! 3. A body is parsed only if an expression reads it, or a route with `decode` matches. The routes of an endpoint share the result.
+//! 3. A body is parsed only if an expression reads it, or a route with `decode` matches. The routes of an endpoint share the result,
+//!    and several endpoints can share it in a [`SharedMessage`].
 //! 4. A selected value of the body keeps its text. If the body can't be read, or a value can't be converted, the output has a defect (P43).
 //! 5. Whatever takes a body apart runs within a budget of memory and work (`budget`).
 //!
@@ -54,7 +55,7 @@ pub use output::{Output, Scope};
 pub use position::Position;
 pub use row::Inputs;
 pub use rule::groups::{LEFT_OUT, Window};
-pub use rules::{Counts, FALLBACK_ROUTE, InvalidRule, RouteCount, Rules, twin_paths};
+pub use rules::{Counts, FALLBACK_ROUTE, InvalidRule, RouteCount, Rules, SharedMessage, twin_paths};
 pub use sparkplug::Birth;
 pub use template::Template;
 pub use template::webhook::{RenderedRequest, RequestTemplate};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_query::Paths;
 
-use crate::budget::within;
+use crate::budget::{Budget, within};
 use crate::message::into_text;
 use crate::output::PAYLOAD;
 use crate::row::{Inputs, MessageRow};
@@ -75,6 +75,35 @@ impl Counts {
             count.matched += u64::from(is_match);
             count.errors += u64::from(is_error);
         }
+    }
+}
+
+/// A message whose body is parsed and decoded at most once for the routes of several endpoints. They share a small budget.
+pub struct SharedMessage<'a> {
+    row: MessageRow<'a>,
+    source: Option<Source>,
+}
+
+impl SharedMessage<'_> {
+    /// Runs `work` on a message. `inputs` must have what any of the endpoints needs.
+    pub fn with<T>(message: &Message, inputs: Inputs<'_>, work: impl FnOnce(&SharedMessage<'_>) -> T) -> T {
+        let budget = Budget::of_worker(inputs.parse_bytes_max);
+        work(&SharedMessage { row: MessageRow::with(message, inputs, &budget), source: message.source() })
+    }
+
+    /// Has the results of [`Rules::try_match`], unless the budget is spent. It then changes nothing and returns `None`, as all
+    /// later calls do.
+    pub fn try_match(&self, rules: &Rules, outputs: &mut Vec<Output>, counts: &mut Counts) -> Option<bool> {
+        let Some(source) = self.source else { return Some(false) };
+        // This belongs to the previous endpoint.
+        self.row.take_counted_error();
+        let mut own = Counts::default();
+        rules.evaluate_row(source, &self.row, outputs, &mut Counter { counts: &mut own, counted: 0 });
+        if self.row.budget.must_repeat() {
+            return None;
+        }
+        counts.merge(&own);
+        Some(rules.counts_source(source))
     }
 }
 

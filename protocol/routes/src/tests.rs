@@ -15,7 +15,9 @@ use fleetline_types::{Offset, PartitionId, TimestampMs};
 use serde_json::{Value, json};
 
 use crate::setting::Routing;
-use crate::{Counts, Inputs, Message, Origin, Output, Position, RouteCount, Rules, Scope, Template};
+use crate::{
+    Counts, Inputs, Message, Origin, Output, Position, RouteCount, Rules, Scope, SharedMessage, Template,
+};
 
 fn message(origin: Origin, record: &RecordRef<'_>) -> Message {
     let record = record.alone().unwrap();
@@ -419,4 +421,35 @@ fn a_message_depends_on_the_twin_only_if_its_evaluation_reads_it() {
             .map(|body| rules.depends_on_twin(&telemetry(body), Inputs::default()));
         assert_eq!(found, expected, "{route}");
     }
+}
+
+#[test]
+fn endpoints_that_share_a_message_get_their_own_results() {
+    let endpoints = [
+        routes(json!([{ "condition": "$body.t > 1" }])),
+        routes(json!([{ "condition": "level = 'high'" }])),
+        routes(json!([{ "select": "$body.t AS t" }, { "condition": "$body.t = 0" }])),
+        routes(json!([{}])),
+    ];
+    for message in [telemetry(r#"{"t":2}"#), telemetry("not JSON")] {
+        SharedMessage::with(&message, Inputs::default(), |shared| {
+            for rules in &endpoints {
+                let (mut outputs, mut counts) = (Vec::new(), Counts::default());
+                assert_eq!(shared.try_match(rules, &mut outputs, &mut counts), Some(true));
+                let counts: Vec<_> = counts.iter().map(|(name, count)| (name.to_owned(), count)).collect();
+                assert_eq!(format!("{:?}", (outputs, counts)), format!("{:?}", evaluate(rules, &message)));
+            }
+        });
+    }
+}
+
+#[test]
+fn a_shared_message_that_exceeds_the_small_budget_changes_nothing() {
+    let rules = routes(json!([{}, { "condition": "$body[0] = 0" }]));
+    let message = telemetry(&json!(vec![0; 10_000]).to_string());
+    let (mut outputs, mut counts) = (Vec::new(), Counts::default());
+    let inputs = Inputs { parse_bytes_max: 1 << 20, ..Inputs::default() };
+    let outcome =
+        SharedMessage::with(&message, inputs, |shared| shared.try_match(&rules, &mut outputs, &mut counts));
+    assert_eq!((outcome, outputs.len(), counts.iter().count()), (None, 0, 0));
 }
