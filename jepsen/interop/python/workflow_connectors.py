@@ -134,7 +134,7 @@ def mail() -> None:
         BuiltIn=built_in("Smtp", "sendEmail", to="e@example.com", subject="built in", body="text"),
         Unknown=managed("office365", "/Mail", body={"To": "unknown@example.com"}),
         Locked=managed("locked", "/v2/Mail", body=full, retryPolicy=NO_RETRY),
-        Downgraded=managed("downgraded", "/v2/Mail", body=full),
+        Downgraded=managed("downgraded", "/v2/Mail", body=full, retryPolicy=NO_RETRY),
         Untrusted=managed("untrusted", "/v2/Mail", body=full, retryPolicy=NO_RETRY),
     )
     with deployed({"w": definition}, connections=connections) as app:

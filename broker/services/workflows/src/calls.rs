@@ -20,6 +20,7 @@ mod http_action;
 mod hub;
 mod hub_changes;
 mod mail;
+mod mail_error;
 mod mailer;
 mod oauth;
 mod outcome;
@@ -38,7 +39,7 @@ use fleetline_functions::Functions;
 use fleetline_hub::cluster::Cluster;
 use fleetline_runtime::health::Finding;
 use fleetline_types::partition_of_key;
-use fleetline_workflow::connectors::{Connection, IDENTITY_CONNECTION, Smtp};
+use fleetline_workflow::connectors::{Connection, IDENTITY_CONNECTION};
 use fleetline_workflow::{Call, MAIL_PROGRESS, Purpose};
 use http::{HeaderMap, HeaderValue};
 
@@ -50,7 +51,7 @@ use http_action::{HttpCall, Web};
 use hub::HubCall;
 use hub_changes::Effect;
 use mail::Letter;
-use mailer::{Mailer, Mailing};
+use mailer::{Account, Mailer, Mailing, Node};
 use outcome::{Failure, Outcome, done, for_interpreter};
 
 /// How long one attempt to deliver records or messages waits for a partition without a leader.
@@ -162,19 +163,20 @@ impl Connectors {
         self: Arc<Self>,
         context: &CallContext,
         call: &Call,
-        (server, letter): (Smtp, Letter),
+        (account, letter): (Account, Letter),
     ) -> Prepared {
-        let host = format!("smtp/{}", server.host);
+        let host = format!("smtp/{}", account.server.host);
         let mailing = Mailing {
             workflow: context.workflow.clone(),
-            server,
+            account,
             letter,
             progress: call.inputs[MAIL_PROGRESS].clone(),
             is_retried: !call.at_most_once,
         };
         let work = Box::pin(async move {
             let own_name = self.cluster.devices().settings().host_name.clone();
-            self.mailer.send(&self.cluster.address_rule(), &own_name, mailing).await
+            let rule = self.cluster.address_rule();
+            self.mailer.send(Node { rule: &rule, web: &self.web, own_name: &own_name }, mailing).await
         });
         Prepared::Remote { host, work }
     }

@@ -83,7 +83,10 @@ fn check_smtp(server: &Smtp, rule: &AddressRule) -> Result<(), String> {
     }
     check_address(&server.host, smtp_port(server), rule).map_err(|reason| format!("host: {reason}"))?;
     server.from.parse::<Mailbox>().map_err(|_| format!("from: {:?} is not a mail address", server.from))?;
-    if server.username.is_empty() != server.password.is_empty() {
+    if !server.oauth.is_empty() && !server.password.is_empty() {
+        return Err("give either password or oauth".to_owned());
+    }
+    if server.oauth.is_empty() && server.username.is_empty() != server.password.is_empty() {
         return Err("give both username and password, or neither".to_owned());
     }
     if !server.authority.is_empty() && check_authority(&server.authority).is_err() {
@@ -120,6 +123,10 @@ mod tests {
             (
                 json!({ "kind": "smtp", "host": "mail", "from": "a@example.com", "authority": "ca.pem" }),
                 "PEM",
+            ),
+            (
+                json!({ "kind": "smtp", "host": "m", "from": "a@example.com", "password": "s3cret", "oauth": "o" }),
+                "either password or oauth",
             ),
             (json!({ "kind": "chat" }), "url or channels"),
             (json!({ "kind": "chat", "channels": { "ops": "ftp://chat/s3cret" } }), "channels.ops"),

@@ -230,6 +230,14 @@ impl<'a> Edit<'a> {
         let invalid = |cause| RestError::invalid(format!("the connection {name} is invalid: {cause}"));
         let connection = Connection::from_json(json).map_err(invalid)?;
         connections::check(&connection, &self.apps.cluster.address_rule()).map_err(invalid)?;
+        let needs = match &connection {
+            Connection::Smtp(server) if !server.oauth.is_empty() => Some("mail logins with OAuth need"),
+            Connection::OAuth(client) if !client.refresh_token.is_empty() => Some("refresh tokens need"),
+            _ => None,
+        };
+        if let Some(needs) = needs {
+            self.apps.cluster.devices().require(Feature::MailOAuth, needs)?;
+        }
         self.disconnect(name);
         self.manifest.connections.insert(name.to_owned(), connection);
         Ok(())
@@ -307,6 +315,9 @@ impl<'a> Edit<'a> {
             }
             if let Err(message) = shown_responses::choice(&project.settings) {
                 checked.problems.push(Problem { file: app.clone(), line: 1, step: None, message });
+            }
+            if !is_trial {
+                checked.problems.extend(login_problems(&app, &manifest));
             }
             let others = catalog
                 .apps
@@ -565,6 +576,24 @@ impl<'a> Edit<'a> {
 
 pub(crate) fn reads_stream(workflow: &fleetline_workflow::Workflow) -> bool {
     workflow.triggers.iter().any(|trigger| kind_of_records(&trigger.kind).is_some())
+}
+
+/// The mail servers whose field `oauth` names no connection of that kind.
+fn login_problems(app: &str, manifest: &Manifest) -> Vec<Problem> {
+    let problems = manifest.connections.iter().filter_map(|(name, connection)| {
+        let Connection::Smtp(server) = connection else { return None };
+        let client = &server.oauth;
+        if client.is_empty() || matches!(find(&manifest.connections, client), Some((_, Connection::OAuth(_))))
+        {
+            return None;
+        }
+        let message = format!(
+            "the connection {name} logs in with {client}, which must be a connection of kind oauth: \
+             fleetline workflows connect {app} {client} oauth --help"
+        );
+        Some(Problem { file: app.to_owned(), line: 1, step: None, message })
+    });
+    problems.collect()
 }
 
 fn limit_problems(app: &str, project: &Project, stream_workflows: usize) -> Vec<Problem> {

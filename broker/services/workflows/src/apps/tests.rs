@@ -316,6 +316,28 @@ async fn an_app_of_release_0_3_hides_responses_until_a_setting_shows_them() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_mail_login_with_oauth_needs_level_6_and_its_client() {
+    let hub = memory_hub();
+    let apps = start(&hub);
+    let mail =
+        serde_json::json!({ "kind": "smtp", "host": "mail", "from": "a@example.com", "oauth": "Google" });
+    let client = serde_json::json!({
+        "kind": "oauth", "tokenUrl": "https://login/token", "clientId": "c", "clientSecret": "s", "refreshToken": "r",
+    });
+    let mut edit = Edit::begin(&apps, "plant").await.unwrap();
+    hub.release.lock().level = 5;
+    for connection in [&mail, &client] {
+        assert!(edit.connect("any", connection).unwrap_err().text.contains("level 6"));
+    }
+    hub.release.lock().level = 6;
+    edit.connect("mail", &mail).unwrap();
+    let problems = edit.check(None, false).await.unwrap().problems;
+    assert!(matches!(&problems[..], [problem] if problem.message.contains("logs in with Google")));
+    edit.connect("google", &client).unwrap();
+    assert!(edit.check(None, false).await.unwrap().problems.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_concurrent_change_is_not_overwritten() {
     let hub = memory_hub();
     let (first, second) = (start(&hub), start(&hub));

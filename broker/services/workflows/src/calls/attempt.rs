@@ -7,6 +7,7 @@ use fleetline_workflow::{Call, Purpose, Target};
 use super::content::first_of;
 use super::hub::HubCall;
 use super::mail::{Body, Letter};
+use super::mailer::Account;
 use super::outcome::Failure;
 use super::{approval, chat, stream};
 
@@ -25,7 +26,7 @@ pub(super) enum Attempt {
         name: String,
         inputs: Value,
     },
-    Mail(Box<(Smtp, Letter)>),
+    Mail(Box<(Account, Letter)>),
     Hub(HubCall),
 }
 
@@ -36,7 +37,6 @@ impl Attempt {
         connections: &dyn Fn(&str) -> Option<&'a Connection>,
         sign: &dyn Fn() -> approval::Sign,
     ) -> Result<Attempt, Failure> {
-        let bound = |name: &str| connections(name).ok_or_else(|| invalid_connection(name, "is not bound"));
         let inputs = &call.inputs;
         match &call.target {
             Target::Http => {
@@ -46,19 +46,21 @@ impl Attempt {
             Target::Function { app, function } => {
                 Ok(to_function(call, app.as_deref(), function, inputs.clone()))
             }
-            Target::FunctionConnection(name) => to_target(call, name, bound(name)?, inputs.clone()),
+            Target::FunctionConnection(name) => {
+                to_target(call, name, bound(name, connections)?, inputs.clone())
+            }
             Target::Managed(name) => {
                 let (method, path) = (inputs["method"].to_text(), inputs["path"].to_text());
                 of_connector(
                     call,
                     name,
-                    bound(name)?,
+                    connections,
                     Operation::Managed { method: &method, path: &path },
                     sign,
                 )
             }
             Target::BuiltIn { connection, operation } => {
-                of_connector(call, connection, bound(connection)?, Operation::BuiltIn(operation), sign)
+                of_connector(call, connection, connections, Operation::BuiltIn(operation), sign)
             }
             Target::Workflow(_) => Err(Failure::invalid("only the engine can start a child workflow")),
         }
@@ -69,14 +71,33 @@ fn invalid_connection(name: &str, problem: &str) -> Failure {
     Failure::permanent("InvalidConnection", format!("the connection {name} {problem}"))
 }
 
-fn of_connector(
+fn bound<'a>(
+    name: &str,
+    connections: &dyn Fn(&str) -> Option<&'a Connection>,
+) -> Result<&'a Connection, Failure> {
+    connections(name).ok_or_else(|| invalid_connection(name, "is not bound"))
+}
+
+fn account<'a>(
+    server: &Smtp,
+    connections: &dyn Fn(&str) -> Option<&'a Connection>,
+) -> Result<Account, Failure> {
+    let client = match (server.oauth.as_str(), connections(&server.oauth)) {
+        ("", _) => None,
+        (_, Some(Connection::OAuth(client))) => Some(client.clone()),
+        (name, _) => return Err(invalid_connection(name, "must be of kind oauth")),
+    };
+    Ok(Account { server: server.clone(), client })
+}
+
+fn of_connector<'a>(
     call: &Call,
     name: &str,
-    connection: &Connection,
+    connections: &dyn Fn(&str) -> Option<&'a Connection>,
     operation: Operation<'_>,
     sign: &dyn Fn() -> approval::Sign,
 ) -> Result<Attempt, Failure> {
-    let inputs = &call.inputs;
+    let (inputs, connection) = (&call.inputs, bound(name, connections)?);
     let usage = match call.purpose {
         Purpose::Request | Purpose::Poll { .. } => Usage::Action,
         Purpose::Subscribe { .. } | Purpose::Unsubscribe => Usage::WebhookAction,
@@ -90,12 +111,12 @@ fn of_connector(
             let fields = first_of(inputs, &["body", "parameters"]);
             let body = Body::of_action(fields, &inputs["path"].to_text());
             let letter = Letter::new(fields, body, &server.from, &call.tracking_id)?;
-            Ok(Attempt::Mail(Box::new((server.clone(), letter))))
+            Ok(Attempt::Mail(Box::new((account(server, connections)?, letter))))
         }
         (Some(Served::Approval), Connection::Smtp(server), Purpose::Subscribe { .. }) => {
             let fields = &inputs["body"]["Message"];
             let letter = approval::letter(fields, &server.from, &call.tracking_id, sign())?;
-            Ok(Attempt::Mail(Box::new((server.clone(), letter))))
+            Ok(Attempt::Mail(Box::new((account(server, connections)?, letter))))
         }
         (Some(Served::Chat), Connection::Chat(webhooks), _) => {
             Ok(Attempt::Http { inputs: chat::http_inputs(webhooks, inputs)?, is_host_computed: false })

@@ -84,18 +84,26 @@ impl Web {
         let (authorization, grant) = match credentials(&inputs["authentication"], identity, scope)? {
             Credentials::None => (login, None),
             Credentials::Header(value) => (Some(value), None),
-            Credentials::Token(grant) => {
-                (Some(self.tokens.authorization(&self.client, &grant).await?), Some(grant))
-            }
+            Credentials::Token(grant) => (Some(format!("Bearer {}", self.token(&grant).await?)), Some(grant)),
         };
         if let Some(value) = authorization {
             set_header(request.headers_mut(), AUTHORIZATION.as_str(), &value)?;
         }
         let outputs = self.send(&url, request, scope, memory).await?;
         if let Some(grant) = grant.filter(|_| outputs["statusCode"].as_i64() == Some(401)) {
-            self.tokens.forget(&grant);
+            self.forget_token(&grant);
         }
         Ok(outputs)
+    }
+
+    /// A cached or new access token.
+    pub(super) async fn token(&self, grant: &Grant) -> Result<String, Failure> {
+        self.tokens.get(&self.client, grant).await
+    }
+
+    /// Drops a token that a server has rejected.
+    pub(super) fn forget_token(&self, grant: &Grant) {
+        self.tokens.forget(grant);
     }
 
     async fn send(

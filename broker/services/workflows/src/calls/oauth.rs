@@ -1,4 +1,4 @@
-//! Gets and caches access tokens with the client credentials grant of OAuth 2.0.
+//! Gets and caches access tokens of OAuth 2.0, with client credentials or a refresh token.
 //!
 //! The cache's key is the whole token request including the secret, so a step gets only tokens that its own credentials
 //! have earned. Tokens are never stored on disk.
@@ -25,6 +25,7 @@ use super::outcome::{Failure, is_transient_status};
 use crate::connections::parse_url;
 
 const DEFAULT_AUTHORITY: &str = "https://login.microsoftonline.com";
+const CLIENT_CREDENTIALS: (&str, &str) = ("grant_type", "client_credentials");
 const FAILED: &str = "TokenRequestFailed";
 /// The cache is emptied when it has this many tokens.
 const TOKENS_MAX: usize = 256;
@@ -53,29 +54,38 @@ impl Grant {
         percent::encode_into(&mut url, &required("tenant")?);
         url.push_str("/oauth2/token");
         let (client, secret, audience) = (required("clientId")?, required("secret")?, required("audience")?);
-        Grant::new(&url, scope, [("client_id", &client), ("client_secret", &secret), ("resource", &audience)])
+        let fields = [
+            CLIENT_CREDENTIALS,
+            ("client_id", &*client),
+            ("client_secret", &*secret),
+            ("resource", &*audience),
+        ];
+        Grant::new(&url, scope, &fields)
     }
 
-    /// The grant of a connection that stands in for a managed identity.
+    /// The grant of an `oauth` connection.
     pub(super) fn of_connection(client: &OAuth, audience: &str) -> Result<Grant, Failure> {
+        let has_refresh_token = !client.refresh_token.is_empty();
         let scope = match (client.scope.as_str(), audience.trim_end_matches('/')) {
+            ("", _) if has_refresh_token => String::new(),
             ("", "") => "https://management.azure.com/.default".to_owned(),
             ("", audience) => format!("{audience}/.default"),
             (scope, _) => scope.to_owned(),
         };
-        Grant::new(
-            &client.token_url,
-            Scope::Standard,
-            [("client_id", &client.client_id), ("client_secret", &client.client_secret), ("scope", &scope)],
-        )
+        let mut fields = vec![
+            if has_refresh_token { ("grant_type", "refresh_token") } else { CLIENT_CREDENTIALS },
+            ("client_id", client.client_id.as_str()),
+            ("client_secret", client.client_secret.as_str()),
+            ("refresh_token", client.refresh_token.as_str()),
+            ("scope", scope.as_str()),
+        ];
+        fields.retain(|(_, value)| !value.is_empty());
+        Grant::new(&client.token_url, Scope::Standard, &fields)
     }
 
-    fn new(url: &str, scope: Scope, fields: [(&str, &str); 3]) -> Result<Grant, Failure> {
+    fn new(url: &str, scope: Scope, fields: &[(&str, &str)]) -> Result<Grant, Failure> {
         let url = parse_url(url)?;
-        let form = Serializer::new(String::new())
-            .append_pair("grant_type", "client_credentials")
-            .extend_pairs(fields)
-            .finish();
+        let form = Serializer::new(String::new()).extend_pairs(fields).finish();
         let cache_key = digest(&SHA256, format!("{url} {form}").as_bytes()).as_ref().to_vec();
         Ok(Grant { url, scope, form: form.into(), cache_key })
     }
@@ -109,12 +119,12 @@ impl Grant {
         let lifetime =
             body["expires_in"].to_integer().unwrap_or_default().clamp(0, LIFETIME_SECS_MAX).unsigned_abs();
         let renew_at = requested + Duration::from_secs(lifetime.saturating_sub(RENEWAL_MARGIN_SECS));
-        Ok(Token { authorization: format!("Bearer {token}"), renew_at })
+        Ok(Token { text: token.to_owned(), renew_at })
     }
 }
 
 struct Token {
-    authorization: String,
+    text: String,
     renew_at: Instant,
 }
 
@@ -126,11 +136,11 @@ type Slot = Arc<OnceCell<Result<Token, Failure>>>;
 pub(super) struct Tokens(Mutex<HashMap<Vec<u8>, Slot>>);
 
 impl Tokens {
-    /// The value of the header `Authorization`.
-    pub(super) async fn authorization(&self, client: &HttpClient, grant: &Grant) -> Result<String, Failure> {
+    /// A cached or new access token.
+    pub(super) async fn get(&self, client: &HttpClient, grant: &Grant) -> Result<String, Failure> {
         let slot = self.slot(grant);
         let token = slot.get_or_init(|| grant.request(client)).await;
-        token.as_ref().map(|token| token.authorization.clone()).map_err(Failure::clone)
+        token.as_ref().map(|token| token.text.clone()).map_err(Failure::clone)
     }
 
     /// Drops a token that a server has rejected.

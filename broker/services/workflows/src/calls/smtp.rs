@@ -4,21 +4,21 @@
 //! lettre can't use the node's TLS configuration, so this module encrypts the connection and then gives it to lettre.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use fleetline_outbound::{AddressRule, Scope, tls_config};
+use fleetline_outbound::{AddressRule, tls_config};
 use fleetline_workflow::connectors::{Smtp, SmtpSecurity};
 use lettre::Address;
-use lettre::transport::smtp::Error;
-use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
+use lettre::message::Mailbox;
+use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS, Mechanism};
 use lettre::transport::smtp::client::{AsyncSmtpConnection, AsyncTokioStream};
-use lettre::transport::smtp::commands::{Data, Mail, Rcpt, Rset, Starttls};
+use lettre::transport::smtp::commands::{Auth, Data, Mail, Rcpt, Rset, Starttls};
 use lettre::transport::smtp::extension::{ClientId, Extension, MailBodyParameter, MailParameter};
-use lettre::transport::smtp::response::Severity;
+use lettre::transport::smtp::response::{Response, Severity};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -27,28 +27,20 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::http_action::TIMEOUT;
+use super::mail_error::{Cause, MailError, Stage};
 use super::outcome::Failure;
 use crate::connections::smtp_port;
 
-/// After this time the server's next address is tried.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// lettre waits for a greeting on a new connection, but a server sends none after STARTTLS.
 const GREETING: &[u8] = b"220 ready\r\n";
-
-/// The code of a step whose mail server has answered with an error.
-pub(super) const REJECTED: &str = "MailRejected";
-/// The start of the message if the server refuses the hub itself, whatever the mail is.
-pub(super) const LOGIN_REFUSED: &str = "the mail server refuses the login";
-/// The replies of RFC 4954 that ask for another login. A server can give them to any command.
-const LOGIN_CODES: [u16; 4] = [530, 534, 535, 538];
 
 /// What a server has done with a mail. A recipient that is in neither list was not tried.
 #[derive(Default)]
 pub(super) struct Receipt {
     pub(super) accepted: Vec<Address>,
-    /// A transient failure means that the server has deferred the recipient.
-    pub(super) rejected: Vec<(Address, Failure)>,
+    /// A transient failure means that a later attempt may reach the recipient.
+    pub(super) rejected: Vec<(Address, MailError)>,
 }
 
 /// A connection that is ready for mails.
@@ -56,116 +48,197 @@ pub(super) struct Session {
     connection: AsyncSmtpConnection,
     /// A transaction has begun, and the server has not accepted its mail.
     needs_reset: bool,
+    /// The server has answered an earlier transaction, and may have ended the session since.
+    pub(super) is_used: bool,
 }
 
 impl Session {
-    /// Connects and logs in. `own_name` is the hub's host name, for the greeting.
-    pub(super) async fn open(rule: &AddressRule, server: &Smtp, own_name: &str) -> Result<Session, Failure> {
-        let connection = in_time(connect(rule, server, own_name)).await.map_err(|failure| {
-            // The server hasn't seen the mail yet, so no reply is a verdict on it.
-            Failure { is_transient: failure.is_transient || failure.code == REJECTED, ..failure }
-        })?;
-        Ok(Session { connection, needs_reset: false })
+    /// Connects and logs in, with the OAuth token if there is one. `own_name` is the hub's host name, for the greeting.
+    pub(super) async fn open(
+        rule: &AddressRule,
+        server: &Smtp,
+        token: Option<&str>,
+        own_name: &str,
+    ) -> Result<Session, MailError> {
+        in_time(async {
+            let connection = connect(rule, server, own_name).await?;
+            let mut session = Session { connection, needs_reset: false, is_used: false };
+            match token {
+                Some(token) => session.log_in_with_token(server, token).await?,
+                None if server.username.is_empty() => {}
+                None => session.log_in_with_password(server).await?,
+            }
+            Ok(session)
+        })
+        .await
     }
 
-    /// Sends a mail to those of the recipients that the server accepts.
+    async fn log_in_with_password(&mut self, server: &Smtp) -> Result<(), MailError> {
+        let offer = self.connection.server_info();
+        if offer.get_auth_mechanism(DEFAULT_MECHANISMS).is_none() {
+            let mut error = lacks("AUTH PLAIN or LOGIN");
+            if offer.supports_auth_mechanism(Mechanism::Xoauth2) {
+                error.cause = Cause::PasswordLogin;
+            }
+            return Err(error);
+        }
+        let credentials = Credentials::new(server.username.clone(), server.password.clone());
+        let login = self.connection.auth(DEFAULT_MECHANISMS, &credentials).await;
+        login.map(drop).map_err(|error| MailError::of(Stage::Login, &error))
+    }
+
+    async fn log_in_with_token(&mut self, server: &Smtp, token: &str) -> Result<(), MailError> {
+        if !self.connection.server_info().supports_auth_mechanism(Mechanism::Xoauth2) {
+            return Err(lacks("AUTH XOAUTH2"));
+        }
+        let user = match default_sender(server) {
+            Some(sender) if server.username.is_empty() => sender.to_string(),
+            _ => server.username.clone(),
+        };
+        let login = Auth::new(Mechanism::Xoauth2, Credentials::new(user, token.to_owned()), None);
+        let login = login.map_err(|error| MailError::of(Stage::Login, &error))?;
+        let mut response = self.command(Stage::Login, login).await?;
+        // Gmail refuses a token with a challenge, and sends the error after an empty line.
+        if response.has_code(334) {
+            response = self.command(Stage::Login, "\r\n").await?;
+        }
+        expect(&response, Severity::PositiveCompletion)
+    }
+
+    /// Begins a transaction, and names its recipients. Nobody has the mail before [`Session::transfer`].
     ///
     /// # Errors
     /// The connection has failed, or the server takes this mail for nobody. The session can't be used again.
-    pub(super) async fn send(
+    pub(super) async fn address(
         &mut self,
         sender: Option<&Address>,
         recipients: &[Address],
         content: &[u8],
-    ) -> Result<Receipt, Failure> {
+    ) -> Result<Receipt, MailError> {
         in_time(async {
-            let mut receipt = self.address(sender, recipients, content).await?;
-            if !receipt.accepted.is_empty()
-                && let Err(failure) = self.transfer(content).await
-            {
-                if failure.code != REJECTED {
-                    return Err(failure);
-                }
-                receipt.rejected.extend(receipt.accepted.drain(..).map(|address| (address, failure.clone())));
+            if std::mem::replace(&mut self.needs_reset, true) {
+                self.command(Stage::Greeting, Rset).await?;
             }
+            let is_ascii = |address: &Address| address.user().is_ascii() && address.domain().is_ascii();
+            let has_utf8 = self.connection.server_info().supports_feature(Extension::SmtpUtfEight);
+            let mut parameters = Vec::new();
+            if has_utf8 && !recipients.iter().chain(sender).all(is_ascii) {
+                parameters.push(MailParameter::SmtpUtfEight);
+            } else if !sender.is_none_or(is_ascii) {
+                return Err(cannot_carry("SMTPUTF8"));
+            }
+            if !content.is_ascii() {
+                if !self.connection.server_info().supports_feature(Extension::EightBitMime) {
+                    return Err(cannot_carry("8BITMIME"));
+                }
+                parameters.push(MailParameter::Body(MailBodyParameter::EightBitMime));
+            }
+            self.command(Stage::Sender, Mail::new(sender.cloned(), parameters)).await?;
+            let mut receipt = Receipt::default();
+            for recipient in recipients.iter().cloned() {
+                if !has_utf8 && !is_ascii(&recipient) {
+                    receipt.rejected.push((recipient, cannot_carry("SMTPUTF8")));
+                    continue;
+                }
+                match self.command(Stage::Recipient, Rcpt::new(recipient.clone(), Vec::new())).await {
+                    Ok(_) => receipt.accepted.push(recipient),
+                    Err(error) if error.is_reply() => receipt.rejected.push((recipient, error)),
+                    Err(error) => return Err(error),
+                }
+            }
+            self.is_used = true;
             Ok(receipt)
         })
         .await
     }
 
-    /// Begins a transaction, and names its recipients.
-    async fn address(
-        &mut self,
-        sender: Option<&Address>,
-        recipients: &[Address],
-        content: &[u8],
-    ) -> Result<Receipt, Failure> {
-        if std::mem::replace(&mut self.needs_reset, true) {
-            self.connection.command(Rset).await?;
-        }
-        let is_ascii = |address: &Address| address.user().is_ascii() && address.domain().is_ascii();
-        let has_utf8 = self.connection.server_info().supports_feature(Extension::SmtpUtfEight);
-        let mut parameters = Vec::new();
-        if has_utf8 && !recipients.iter().chain(sender).all(is_ascii) {
-            parameters.push(MailParameter::SmtpUtfEight);
-        } else if !sender.is_none_or(is_ascii) {
-            return Err(unsupported("SMTPUTF8"));
-        }
-        if !content.is_ascii() {
-            if !self.connection.server_info().supports_feature(Extension::EightBitMime) {
-                return Err(unsupported("8BITMIME"));
-            }
-            parameters.push(MailParameter::Body(MailBodyParameter::EightBitMime));
-        }
-        self.connection.command(Mail::new(sender.cloned(), parameters)).await?;
-        let mut receipt = Receipt::default();
-        for recipient in recipients.iter().cloned() {
-            if !has_utf8 && !is_ascii(&recipient) {
-                receipt.rejected.push((recipient, unsupported("SMTPUTF8")));
-                continue;
-            }
-            match self.connection.command(Rcpt::new(recipient.clone(), Vec::new())).await {
-                Ok(_) => receipt.accepted.push(recipient),
-                Err(error) if error.status().is_some() => receipt.rejected.push((recipient, error.into())),
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(receipt)
-    }
-
-    async fn transfer(&mut self, content: &[u8]) -> Result<(), Failure> {
-        if self.connection.command(Data).await?.code().severity != Severity::PositiveIntermediate
-            || self.connection.message(content).await?.code().severity != Severity::PositiveCompletion
-        {
-            return Err(Failure::transient("ConnectionFailed", "the mail server gave an unexpected reply"));
-        }
-        self.needs_reset = false;
-        Ok(())
+    /// Sends the mail to the recipients that the server has accepted.
+    ///
+    /// # Errors
+    /// The session can be used again only if the error [is a reply](MailError::is_reply).
+    pub(super) async fn transfer(&mut self, content: &[u8]) -> Result<(), MailError> {
+        in_time(async {
+            expect(&self.command(Stage::Content, Data).await?, Severity::PositiveIntermediate)?;
+            let response = self.connection.message(content).await;
+            let response = response.map_err(|error| MailError::of(Stage::Content, &error))?;
+            expect(&response, Severity::PositiveCompletion)?;
+            self.needs_reset = false;
+            Ok(())
+        })
+        .await
     }
 
     /// Says goodbye. A failure doesn't matter, because the server has answered every mail.
-    pub(super) async fn close(mut self) {
+    pub(super) async fn close(&mut self) {
         drop(timeout(QUIT_TIMEOUT, self.connection.quit()).await);
+    }
+
+    async fn command(
+        &mut self,
+        stage: Stage,
+        command: impl std::fmt::Display,
+    ) -> Result<Response, MailError> {
+        self.connection.command(command).await.map_err(|error| MailError::of(stage, &error))
     }
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+fn expect(response: &Response, severity: Severity) -> Result<(), MailError> {
+    if response.code().severity == severity {
+        return Ok(());
+    }
+    Err(Failure::transient("ConnectionFailed", "the mail server gave an unexpected reply").into())
+}
+
+async fn in_time<T>(work: impl Future<Output = Result<T, MailError>>) -> Result<T, MailError> {
     let silent = |_| Failure::transient("ConnectionFailed", "the mail server did not answer in time");
     timeout(TIMEOUT, work).await.map_err(silent)?
 }
 
-fn unsupported(extension: &str) -> Failure {
-    Failure::permanent(
-        "ConnectionFailed",
-        format!("cannot send the mail: the server doesn't offer {extension}"),
-    )
+/// The server lacks something that the connection needs. The operator of either side can correct that.
+fn lacks(extension: &'static str) -> MailError {
+    let message = format!("cannot send the mail: the server doesn't offer {extension}");
+    MailError::new(Cause::Lacks(extension), Failure::transient("ConnectionFailed", message))
 }
 
-async fn connect(rule: &AddressRule, server: &Smtp, own_name: &str) -> Result<AsyncSmtpConnection, Failure> {
-    let addresses = rule.resolve(&server.host, smtp_port(server), Scope::Standard).await?;
-    let hello =
-        own_name.parse::<Ipv4Addr>().map_or_else(|_| ClientId::Domain(own_name.to_owned()), ClientId::Ipv4);
-    let socket = open(&addresses).await.map_err(connection_failed)?;
+/// The server lacks something that an address or the content needs.
+fn cannot_carry(extension: &'static str) -> MailError {
+    let mut error = lacks(extension);
+    error.failure.is_transient = false;
+    error
+}
+
+fn default_sender(server: &Smtp) -> Option<Address> {
+    server.from.parse::<Mailbox>().ok().map(|mailbox| mailbox.email)
+}
+
+/// The name in EHLO. Servers refuse anything but a full domain name or an address (RFC 5321 §4.1.4), and many refuse
+/// loopback too. So the sender's domain stands in for such a hub name, and the socket's address is the last choice.
+fn greeting_name(own_name: &str, server: &Smtp, local: IpAddr) -> ClientId {
+    let literal = |address: IpAddr| match address {
+        IpAddr::V4(address) => ClientId::Ipv4(address),
+        IpAddr::V6(address) => ClientId::Ipv6(address),
+    };
+    let valid = |name: &str| {
+        if let Ok(address) = name.trim_matches(['[', ']']).parse::<IpAddr>() {
+            return (!address.is_loopback() && !address.is_unspecified()).then(|| literal(address));
+        }
+        let Ok(url::Host::Domain(name)) = url::Host::parse(name.trim_end_matches('.')) else { return None };
+        let is_label = |label: &str| {
+            !matches!(label, "" | "localhost")
+                && label.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-')
+        };
+        (name.contains('.') && name.split('.').all(is_label)).then_some(ClientId::Domain(name))
+    };
+    valid(own_name).or_else(|| valid(default_sender(server)?.domain())).unwrap_or_else(|| literal(local))
+}
+
+async fn connect(
+    rule: &AddressRule,
+    server: &Smtp,
+    own_name: &str,
+) -> Result<AsyncSmtpConnection, MailError> {
+    let socket = rule.connect(&server.host, smtp_port(server)).await.map_err(Failure::from)?;
+    let hello = greeting_name(own_name, server, socket.local_addr().map_err(connection_failed)?.ip());
     let transport: Box<dyn AsyncTokioStream> = match server.security {
         SmtpSecurity::None => Box::new(socket),
         SmtpSecurity::Tls => Box::new(Encrypted { greeting: &[], stream: handshake(server, socket).await? }),
@@ -174,41 +247,30 @@ async fn connect(rule: &AddressRule, server: &Smtp, own_name: &str) -> Result<As
             Box::new(Encrypted { greeting: GREETING, stream: handshake(server, socket).await? })
         }
     };
-    let mut connection = AsyncSmtpConnection::connect_with_transport(transport, &hello).await?;
-    if !server.username.is_empty() {
-        connection
-            .auth(DEFAULT_MECHANISMS, &Credentials::new(server.username.clone(), server.password.clone()))
-            .await?;
-    }
-    Ok(connection)
+    greet(transport, &hello).await
 }
 
-/// Connects to the first address that answers.
-async fn open(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
-    let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for &address in addresses {
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(socket)) => return Ok(socket),
-            Ok(Err(error)) => failure = error,
-            Err(elapsed) => failure = elapsed.into(),
-        }
-    }
-    Err(failure)
+async fn greet(
+    transport: Box<dyn AsyncTokioStream>,
+    hello: &ClientId,
+) -> Result<AsyncSmtpConnection, MailError> {
+    let greeted = AsyncSmtpConnection::connect_with_transport(transport, hello).await;
+    greeted.map_err(|error| MailError::of(Stage::Greeting, &error))
 }
 
 /// Sends STARTTLS, and returns the socket for the handshake. Plain text that lettre has read beyond the reply is discarded, so
 /// it can't pass for an encrypted reply.
-async fn request_tls(socket: TcpStream, hello: &ClientId) -> Result<TcpStream, Failure> {
+async fn request_tls(socket: TcpStream, hello: &ClientId) -> Result<TcpStream, MailError> {
     // lettre doesn't give a socket back, so it gets a duplicate.
     let socket = socket.into_std().map_err(connection_failed)?;
     let duplicate = socket.try_clone().and_then(TcpStream::from_std).map_err(connection_failed)?;
-    let mut plain = AsyncSmtpConnection::connect_with_transport(Box::new(duplicate), hello).await?;
+    let mut plain = greet(Box::new(duplicate), hello).await?;
     if !plain.can_starttls() {
-        return Err(unsupported("STARTTLS"));
+        return Err(lacks("STARTTLS"));
     }
-    plain.command(Starttls).await?;
+    plain.command(Starttls).await.map_err(|error| MailError::of(Stage::Greeting, &error))?;
     drop(plain);
-    TcpStream::from_std(socket).map_err(connection_failed)
+    Ok(TcpStream::from_std(socket).map_err(connection_failed)?)
 }
 
 async fn handshake(server: &Smtp, socket: TcpStream) -> Result<TlsStream<TcpStream>, Failure> {
@@ -267,15 +329,25 @@ impl AsyncWrite for Encrypted {
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        if error.status().is_some_and(|code| LOGIN_CODES.contains(&code.into())) {
-            return Failure::transient(REJECTED, format!("{LOGIN_REFUSED}: {error}"));
-        }
-        Failure {
-            code: if error.status().is_some() { REJECTED } else { "ConnectionFailed" },
-            message: format!("cannot send the mail: {error}"),
-            is_transient: !(error.is_permanent() || error.is_client()),
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_greeting_has_a_full_name_or_an_address() {
+        for (own_name, from, expected) in [
+            ("hub.example.com.", "a@plant.example", "hub.example.com"),
+            ("192.0.2.7", "a@plant.example", "[192.0.2.7]"),
+            ("2001:db8::7", "a@plant.example", "[IPv6:2001:db8::7]"),
+            ("localhost", "Plant <a@plant.example>", "plant.example"),
+            ("localhost.localdomain", "a@plant.example", "plant.example"),
+            ("127.0.0.1", "a@plant.example", "plant.example"),
+            ("my_hub.example.com", "a@plant.example", "plant.example"),
+            ("hub", "a@mühle.example", "xn--mhle-0ra.example"),
+            ("hub", "a@plant", "[192.0.2.9]"),
+        ] {
+            let server = Smtp { from: from.to_owned(), ..Smtp::default() };
+            assert_eq!(greeting_name(own_name, &server, [192, 0, 2, 9].into()).to_string(), expected);
         }
     }
 }

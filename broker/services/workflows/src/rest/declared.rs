@@ -52,8 +52,10 @@ struct WantedWorkflow {
 fn keep_secrets(connection: &mut Value, stored: &Value) {
     let kind =
         stored["kind"].as_str().filter(|kind| connection["kind"] == *kind).and_then(ConnectionKind::parse);
+    let has_oauth = connection["oauth"].as_str().is_some_and(|name| !name.is_empty());
     for field in kind.into_iter().flat_map(ConnectionKind::fields) {
-        if field.secret && connection.get(field.name).is_none() {
+        let is_replaced = has_oauth && field.name == "password";
+        if field.secret && !is_replaced && connection.get(field.name).is_none() {
             connection[field.name] = stored[field.name].clone();
         }
     }
@@ -188,6 +190,16 @@ impl Resources for Api {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_omitted_password_stays_unless_oauth_replaces_it() {
+        let stored = serde_json::json!({ "kind": "smtp", "password": "old" });
+        for (oauth, password) in [("", Some("old")), ("microsoft", None)] {
+            let mut connection = serde_json::json!({ "kind": "smtp", "oauth": oauth });
+            keep_secrets(&mut connection, &stored);
+            assert_eq!(connection["password"].as_str(), password);
+        }
+    }
 
     #[test]
     fn the_hub_file_has_every_field_of_a_connection_and_marks_its_secrets() {
