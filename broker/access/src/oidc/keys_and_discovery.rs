@@ -6,8 +6,9 @@
 //! | was cached more than [`REFRESH_AFTER_MS`] ago | the keys are fetched in the background |
 //! | is unknown, or was cached more than [`STALE_AFTER_MS`] ago | the request waits for the keys |
 //!
-//! A node fetches at most once in [`FETCH_INTERVAL_MS`]. While the provider is unreachable, the cached keys stay valid. Requests
-//! with those keys don't wait for [`UNREACHABLE_FOR_MS`] after a failed fetch. Writing the setting `oidc` empties the cache.
+//! A node fetches at most once in [`FETCH_INTERVAL_MS`], unless a token names an unknown key. While the provider is unreachable,
+//! the cached keys stay valid. Requests with those keys don't wait for [`UNREACHABLE_FOR_MS`] after a failed fetch. Writing the
+//! setting `oidc` empties the cache.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,8 +25,12 @@ use super::signatures::{self, ALGORITHMS, Key};
 use crate::error::LoginError;
 use crate::settings::AccessSettings;
 
-/// The shortest time between two fetches, so that tokens with invented key IDs can't flood the provider.
+/// The shortest time between two routine fetches, and after a failed fetch.
 const FETCH_INTERVAL_MS: u64 = 30_000;
+/// An unknown key is looked up at once, unless this many others were looked up in vain in the last [`FETCH_INTERVAL_MS`].
+const MISSES_MAX: usize = 3;
+/// Beyond that, and for a key that was missing before, fetches are this far apart. So invented key IDs can't flood the provider.
+const MISS_INTERVAL_MS: u64 = 5_000;
 /// The age at which keys are fetched again, so that a withdrawn key stops being accepted.
 const REFRESH_AFTER_MS: u64 = 300_000;
 /// The age at which keys are no longer used before they have been fetched again. Only an idle node's keys get this old.
@@ -83,6 +88,8 @@ struct Cache {
     attempted_ms: Option<u64>,
     /// When the last completed attempt began, if it failed.
     failed_ms: Option<u64>,
+    /// The key IDs that recent fetches haven't found, and when.
+    misses: Vec<(String, u64)>,
     /// When the token endpoint has refused the client ID or secret, unless it has issued tokens since.
     client_refused_ms: Option<u64>,
 }
@@ -99,6 +106,24 @@ impl Cache {
 
     fn may_fetch(&self, now_ms: u64) -> bool {
         self.attempted_ms.is_none_or(|attempted| now_ms.abs_diff(attempted) >= FETCH_INTERVAL_MS)
+    }
+
+    fn has_key(&self, key_id: Option<&str>) -> bool {
+        self.keys.iter().any(|key| key.matches(key_id))
+    }
+
+    /// Whether this key ID is unknown, and hasn't been looked up in vain recently, and there is room to remember that.
+    fn is_new(&mut self, key_id: &str, now_ms: u64) -> bool {
+        self.misses.retain(|(_, missed)| now_ms.abs_diff(*missed) < FETCH_INTERVAL_MS);
+        !self.has_key(Some(key_id))
+            && self.misses.len() < MISSES_MAX
+            && self.misses.iter().all(|(missing, _)| missing != key_id)
+    }
+
+    /// Whether a token with this key ID justifies a fetch before the next routine fetch.
+    fn may_look_up(&mut self, key_id: &str, now_ms: u64) -> bool {
+        let is_due = self.attempted_ms.is_none_or(|attempted| now_ms.abs_diff(attempted) >= MISS_INTERVAL_MS);
+        self.failed_ms.is_none() && (self.is_new(key_id, now_ms) || (is_due && !self.has_key(Some(key_id))))
     }
 }
 
@@ -158,17 +183,17 @@ impl Issuer {
     ) -> Result<(), LoginError> {
         let is_known = {
             let cache = self.0.cache.lock();
-            let is_known = cache.serves(provider) && cache.keys.iter().any(|key| key.matches(key_id));
+            let is_known = cache.serves(provider) && cache.has_key(key_id);
             let age_ms = now_ms.abs_diff(cache.fetched_ms);
             if is_known && (age_ms <= STALE_AFTER_MS || cache.is_unreachable(now_ms)) {
                 if age_ms > REFRESH_AFTER_MS && cache.may_fetch(now_ms) {
-                    drop(self.spawn_fetch(provider, now_ms));
+                    drop(self.spawn_fetch(provider, None, now_ms));
                 }
                 return Ok(());
             }
             is_known
         };
-        let is_reachable = self.spawn_fetch(provider, now_ms).await.unwrap_or(false);
+        let is_reachable = self.spawn_fetch(provider, key_id, now_ms).await.unwrap_or(false);
         if is_reachable || is_known { Ok(()) } else { Err(LoginError::Away) }
     }
 
@@ -183,7 +208,7 @@ impl Issuer {
             cache.metadata.clone().filter(|_| cache.serves(provider))
         };
         if cached().is_none() {
-            self.spawn_fetch(provider, now_ms).await.map_err(|_| LoginError::Away)?;
+            self.spawn_fetch(provider, None, now_ms).await.map_err(|_| LoginError::Away)?;
         }
         cached().ok_or(LoginError::Away)
     }
@@ -213,9 +238,9 @@ impl Issuer {
     }
 
     /// Fetches in a task of its own, because the caller may go away while others wait for the same result. The task returns
-    /// whether the provider is reachable.
-    fn spawn_fetch(&self, provider: Provider<'_>, now_ms: u64) -> JoinHandle<bool> {
-        let this = self.clone();
+    /// whether the provider is reachable. `key_id` is the key that a token needs.
+    fn spawn_fetch(&self, provider: Provider<'_>, key_id: Option<&str>, now_ms: u64) -> JoinHandle<bool> {
+        let (this, key_id) = (self.clone(), key_id.map(str::to_owned));
         let issuer = provider.issuer.to_owned();
         let setting_version = provider.setting_version;
         tokio::spawn(async move {
@@ -225,7 +250,9 @@ impl Issuer {
                 if !cache.serves(Provider { issuer: &issuer, setting_version }) {
                     *cache = Cache { issuer: issuer.clone(), setting_version, ..Cache::default() };
                 }
-                if !cache.may_fetch(now_ms) {
+                if !cache.may_fetch(now_ms)
+                    && !key_id.as_ref().is_some_and(|id| cache.may_look_up(id, now_ms))
+                {
                     return cache.failed_ms.is_none();
                 }
                 cache.attempted_ms = Some(now_ms);
@@ -239,6 +266,9 @@ impl Issuer {
                     cache.metadata = Some(Arc::new(metadata));
                     cache.keys = Arc::new(keys);
                     cache.fetched_ms = now_ms;
+                    if let Some(missing) = key_id.filter(|id| cache.is_new(id, now_ms)) {
+                        cache.misses.push((missing, now_ms));
+                    }
                 }
                 Err(error) => {
                     warn!(issuer, %error, "cannot fetch the OIDC provider's metadata and signing keys")

@@ -119,14 +119,9 @@ async fn fetching_keys() {
     assert_eq!(login(&settings, NOW + 29, &first).await, Err(LoginError::Away));
     assert_eq!(issuer.asked(), asked, "not so soon");
     assert!(login(&settings, NOW + 30, &first).await.is_ok());
-    let asked = issuer.asked();
 
     issuer.roll_key();
     let second = token(NOW);
-    for _ in 0..20 {
-        assert_eq!(login(&settings, NOW + 31, &second).await, Err(LoginError::Issuer));
-    }
-    assert_eq!(issuer.asked(), asked);
     issuer.set_away(true);
     assert_eq!(login(&settings, NOW + 60, &second).await, Err(LoginError::Away));
     assert!(login(&settings, NOW + 60, &first).await.is_ok());
@@ -147,6 +142,30 @@ async fn fetching_keys() {
     let other = TestIssuer::start().await;
     let moved = TestSettings { sign_in: other.setting(), ..settings.clone() };
     assert_eq!(login(&moved, later, &token(later)).await, Err(LoginError::Issuer));
+}
+
+#[tokio::test]
+async fn a_new_key_works_at_once_and_unknown_keys_do_not_flood_the_provider() {
+    let issuer = TestIssuer::start().await;
+    let settings = settings(&issuer);
+    let next_token = || {
+        issuer.roll_key();
+        issuer.service(NOW, &["IoT Hub Data Reader"])
+    };
+    let withdrawn: Vec<String> = (0..8).map(|_| next_token()).collect();
+    login(&settings, NOW, &next_token()).await.unwrap();
+    let requests_per_fetch = issuer.asked();
+    for _ in 0..10 {
+        assert_eq!(login(&settings, NOW, &withdrawn[0]).await, Err(LoginError::Issuer));
+    }
+    login(&settings, NOW, &next_token()).await.unwrap();
+    assert_eq!(issuer.asked(), 3 * requests_per_fetch);
+
+    for token in &withdrawn {
+        assert_eq!(login(&settings, NOW, token).await, Err(LoginError::Issuer));
+    }
+    assert_eq!(issuer.asked(), 5 * requests_per_fetch);
+    login(&settings, NOW + 5, &next_token()).await.unwrap();
 }
 
 #[tokio::test]
