@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use fleetline_outbound::{tls_config, tls_config_from_file};
+use fleetline_types::percent::decode_lossy;
 use opentelemetry::KeyValue;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{TraceContextExt, TracerProvider};
@@ -93,9 +94,11 @@ fn resource(instance: &str, variable: &impl Fn(&str) -> Option<String>) -> Resou
     ];
     let listed = variable("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
     let service = variable("OTEL_SERVICE_NAME");
+    let entries = listed.split(',').filter_map(|entry| entry.split_once('='));
+    let decoded: Vec<_> = entries.map(|(key, value)| (decode_lossy(key), decode_lossy(value))).collect();
     let attributes = defaults
         .into_iter()
-        .chain(listed.split(',').filter_map(|entry| entry.split_once('=')))
+        .chain(decoded.iter().map(|(key, value)| (&**key, &**value)))
         .chain(service.as_deref().map(|name| ("service.name", name)))
         .filter(|(_, value)| !value.trim().is_empty())
         .map(|(key, value)| KeyValue::new(key.trim().to_owned(), value.trim().to_owned()));
@@ -225,6 +228,7 @@ mod tests {
         };
         assert_eq!(attributes("", None), ["fleetline", "node-1:7700"]);
         assert_eq!(attributes("service.name=hub, service.instance.id=a", None), ["hub", "a"]);
+        assert_eq!(attributes("service.name=a%2Cb%20%C3%A4,service.instance.id=5%", None), ["a,b ä", "5%"]);
         assert_eq!(attributes("service.name=hub", Some("plant")), ["plant", "node-1:7700"]);
     }
 

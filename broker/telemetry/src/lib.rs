@@ -11,6 +11,7 @@ pub mod definitions;
 mod escaping;
 pub mod export;
 mod initial_values;
+mod label_values;
 mod node_names;
 mod subjects;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use tracing_subscriber::{EnvFilter, Registry};
 
 use crate::escaping::{EscapedFields, EscapedJson};
 use crate::export::Exports;
+use crate::label_values::ExactLabels;
 pub use crate::node_names::name_node;
 pub use crate::subjects::IsDeleted;
 use crate::subjects::{SplitRecorder, SubjectSeries};
@@ -50,7 +52,7 @@ impl Metrics {
     pub fn install() -> Result<Metrics, String> {
         let exporter = buckets::exporter().map_err(|error| error.to_string())?.build_recorder();
         let (handle, subjects) = (exporter.handle(), Arc::<SubjectSeries>::default());
-        let recorder = SplitRecorder { subjects: subjects.clone(), exporter };
+        let recorder = SplitRecorder { subjects: subjects.clone(), exporter: ExactLabels(exporter) };
         metrics::set_global_recorder(recorder).map_err(|error| error.to_string())?;
         definitions::describe();
         initial_values::register();
@@ -70,12 +72,12 @@ impl Metrics {
     /// Like [`Metrics::render`], but drops the series of deleted endpoints, bridges, rules, apps and workflows. It also adds the
     /// gauges that `record` sets, to this text only.
     pub fn render_with(&self, is_deleted: &IsDeleted<'_>, record: impl FnOnce()) -> String {
-        let recorder = PrometheusBuilder::new().build_recorder();
+        let recorder = ExactLabels(PrometheusBuilder::new().build_recorder());
         metrics::with_local_recorder(&recorder, || {
             definitions::describe();
             record();
         });
-        self.render_except(is_deleted) + recorder.handle().render().as_str()
+        self.render_except(is_deleted) + recorder.0.handle().render().as_str()
     }
 
     /// The gauges that have no labels, by name.
@@ -232,6 +234,21 @@ mod tests {
         assert!(leading("7").contains("fleetline_partition_leads{partition=\"7\"} 1\n"));
         let next = leading("8");
         assert!(next.contains("# HELP fleetline_partition_leads ") && !next.contains("\"7\""), "{next}");
+    }
+
+    #[test]
+    fn label_values_keep_their_backslashes() {
+        let handle = PrometheusBuilder::new().build_recorder().handle();
+        let served = Metrics { handle, subjects: std::sync::Arc::default() };
+        let values = [(r"a\b", r"a\\b"), (r"a\\b", r"a\\\\b"), (r#"a\""#, r#"a\\\""#), ("a\\\n", r"a\\\n")];
+        let text = served.render_with(&|_| false, || {
+            for (value, _) in values {
+                metrics::gauge!("lag", "group" => value).set(1.0);
+            }
+        });
+        for (_, written) in values {
+            assert_eq!(text.matches(&format!("lag{{group=\"{written}\"}} 1\n")).count(), 1, "{text}");
+        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use crate::buckets::bounds_of;
 use crate::definitions::{DEFINITIONS, Definition, Kind};
+use crate::label_values::{ExactLabels, escaped};
 
 /// The labels whose values name something that can be deleted.
 const SUBJECT_LABELS: [&str; 5] = ["app", "bridge", "endpoint", "rule", "workflow"];
@@ -69,8 +70,8 @@ impl Value {
 
     #[allow(clippy::default_trait_access, reason = "the exporter doesn't export the type of its map")]
     fn write(&self, text: &mut String, name: &'static str, labels: &[Label]) {
-        let labels =
-            LabelSet::from_key_and_global(&Key::from_parts(name, labels.to_vec()), &Default::default());
+        let key = Key::from_parts(name, labels.to_vec());
+        let labels = LabelSet::from_key_and_global(&escaped(&key), &Default::default());
         let mut line = |suffix: Option<&'static str>, bound: Option<String>, value: String| {
             write_metric_line(text, name, suffix, &labels, bound.map(|bound| ("le", bound)), value, None);
         };
@@ -146,7 +147,7 @@ impl SubjectSeries {
 /// The recorder of the process. The exporter gets the series without a subject.
 pub(crate) struct SplitRecorder {
     pub(crate) subjects: Arc<SubjectSeries>,
-    pub(crate) exporter: PrometheusRecorder,
+    pub(crate) exporter: ExactLabels<PrometheusRecorder>,
 }
 
 impl Recorder for SplitRecorder {
@@ -190,7 +191,8 @@ mod tests {
     use crate::{buckets, definitions};
 
     fn recorder() -> SplitRecorder {
-        SplitRecorder { subjects: Arc::default(), exporter: buckets::exporter().unwrap().build_recorder() }
+        let exporter = ExactLabels(buckets::exporter().unwrap().build_recorder());
+        SplitRecorder { subjects: Arc::default(), exporter }
     }
 
     fn record(endpoint: &'static str) -> Counter {
@@ -205,7 +207,7 @@ mod tests {
 
     #[test]
     fn the_text_is_that_of_the_exporter() {
-        let (split, plain) = (recorder(), recorder().exporter);
+        let (split, plain) = (recorder(), recorder().exporter.0);
         for recorder in [&split as &dyn Recorder, &plain] {
             metrics::with_local_recorder(recorder, || {
                 definitions::describe();
@@ -218,7 +220,7 @@ mod tests {
             lines
         };
         assert_eq!(sorted(split.subjects.render(&|_| false)), sorted(plain.handle().render()));
-        assert_eq!(split.exporter.handle().render(), "");
+        assert_eq!(split.exporter.0.handle().render(), "");
     }
 
     #[test]
