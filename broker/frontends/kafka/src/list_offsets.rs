@@ -1,4 +1,5 @@
-//! Answers ListOffsets: the start and the end of a topic's partition, and the first record at or after a time.
+//! Answers ListOffsets: the start and the end of a topic's partition, the first record at or after a time, and the first record
+//! with the largest timestamp.
 //!
 //! The end follows the last record that consumers get, so that they can reach it. The start follows the last such record that is
 //! deleted, because Spark takes a position before the start for a loss. Neither ever decreases. A search by time uses the
@@ -30,6 +31,8 @@ use crate::topics::{self, Topic};
 const LATEST: i64 = -1;
 /// The timestamp that asks for the start.
 const EARLIEST: i64 = -2;
+/// The timestamp that asks for the record with the largest timestamp (KIP-734).
+const LARGEST: i64 = -3;
 /// No offset, or no timestamp.
 const NONE: i64 = -1;
 /// The number of partitions that are asked at the same time.
@@ -97,15 +100,18 @@ async fn find(
         LATEST => {
             client.front.readable(partition, topic.event_hub()).await.map(|range| (range.end.0 as i64, NONE))
         }
+        LARGEST if topic.rules.keeps_time => {
+            client.front.searches.find_largest(hub.as_ref(), partition, deadline).await.map(position)
+        }
+        LARGEST => last_enqueued(client.front, topic, partition).await,
         time if time >= 0 && topic.rules.keeps_time => {
             let search =
                 Search { partition, time: TimestampMs(time as u64), ahead_ms_max: topic.rules.ahead_ms_max };
-            let found = client.front.searches.find(hub.as_ref(), search, deadline).await;
-            found.map(|found| found.map_or((NONE, NONE), |(offset, time)| (offset.0 as i64, time.0 as i64)))
+            client.front.searches.find(hub.as_ref(), search, deadline).await.map(position)
         }
         time if time >= 0 => search(client.front, topic, partition, time).await,
         _ => {
-            let message = "only the start, the end and times can be looked up";
+            let message = "only the start, the end, times and the largest timestamp can be looked up";
             return Err(Refusal::new(ErrorCode::UNSUPPORTED_VERSION, message));
         }
     };
@@ -117,6 +123,26 @@ async fn find(
         };
         Refusal::new(code, error.to_string())
     })
+}
+
+fn position(found: Option<(Offset, TimestampMs)>) -> (i64, i64) {
+    found.map_or((NONE, NONE), |(offset, time)| (offset.0 as i64, time.0 as i64))
+}
+
+/// Finds the topic's first record that was enqueued at the same time as its last record. Enqueued times never decrease.
+async fn last_enqueued(
+    front: &KafkaFront,
+    topic: &Topic,
+    partition: PartitionId,
+) -> Result<(i64, i64), HubError> {
+    let readable = front.readable(partition, topic.event_hub()).await?;
+    if readable.is_empty() {
+        return Ok((NONE, NONE));
+    }
+    let last = Offset(readable.end.0 - 1);
+    let page = Page::read(front.hub.as_ref(), partition, last, 1, Duration::ZERO).await?;
+    let batch = page.batches.first().ok_or_else(|| HubError::Unavailable(format!("the record {last}")))?;
+    search(front, topic, partition, batch.enqueued.0 as i64).await
 }
 
 async fn start(front: &KafkaFront, topic: &Topic, partition: PartitionId) -> Result<Offset, HubError> {

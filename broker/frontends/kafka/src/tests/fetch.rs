@@ -315,6 +315,33 @@ async fn a_search_by_time_finds_the_first_record_that_consumers_get() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_largest_timestamp_is_that_of_a_record_that_consumers_get() {
+    let world = World::new();
+    let partition = world.stream("history").await;
+    let mut client = world.client("service").await;
+    for topic in [HUB, "history"] {
+        assert_eq!(list_offset(&mut client, topic, -3).await, -1, "{topic}");
+    }
+    store_telemetry(&world, FIRST, b"a");
+    world.hub.advance(1000);
+    store_telemetry(&world, FIRST, b"b");
+    world.hub.advance(1000);
+    store_event(&world);
+    assert_eq!(list_offset(&mut client, HUB, -3).await, 1);
+
+    for (time, offset) in [(1000, 0), (5000, 1), (5000, 1), (2000, 1), (3000, 1)] {
+        store(
+            &world,
+            partition,
+            &RecordRef { time: fleetline_types::TimestampMs(time), ..RecordRef::default() },
+        );
+        assert_eq!(list_offset(&mut client, "history", -3).await, offset, "{time}");
+    }
+    world.hub.trim(partition.0, 3);
+    assert_eq!(list_offset(&mut client, "history", -3).await, 4);
+}
+
 /// After `OFFSET_OUT_OF_RANGE`, a consumer would read the partition again or skip to its end.
 #[tokio::test(start_paused = true)]
 async fn a_consumer_continues_after_lost_records() {
