@@ -49,6 +49,8 @@ pub(crate) struct Rule {
     /// Whether the condition is evaluated for each element instead of once.
     filters_items: bool,
     window_ms: Option<u64>,
+    /// Whether a window adds up the birth and the data messages of a Sparkplug sender, which have different topics.
+    joins_births: bool,
     /// With a window: a text that is equal for the versions of the route whose aggregates can be added up.
     pub(crate) series: Option<Arc<str>>,
 }
@@ -81,6 +83,16 @@ pub(crate) fn twin_paths_of(route: &ParsedRoute) -> Vec<Vec<String>> {
     all.flat_map(|paths| paths.below("$twin")).collect()
 }
 
+/// Whether the outputs name the level of a Sparkplug topic that tells a birth from data.
+fn selects_message_type(select: &Projection) -> bool {
+    select.names().any(|name| {
+        select.as_field(&name).is_some_and(|(path, level)| {
+            matches!(&path.0[..], [root] if root.eq_ignore_ascii_case("$topic"))
+                && matches!(level, None | Some(2))
+        })
+    })
+}
+
 impl Rule {
     pub(crate) fn new(route: &Route) -> Result<Rule, InvalidField> {
         let parsed = ParsedRoute::new(route)?;
@@ -99,6 +111,9 @@ impl Rule {
         } else {
             format!("{name}\0{each}\0{group_by}")
         };
+        let joins_births = route.window_ms().is_some()
+            && route.decode == Some(Decode::Sparkplug)
+            && !parsed.select.as_ref().is_some_and(selects_message_type);
         Ok(Rule {
             name: route.name.as_str().into(),
             identity: stable_hash(identity.as_bytes()),
@@ -114,6 +129,7 @@ impl Rule {
             selects_twin,
             filters_items,
             window_ms: route.window_ms(),
+            joins_births,
             series: route
                 .window_ms()
                 .map(|length_ms| format!("{identity}\0{decode:?}\0{select}\0{time}\0{length_ms}").into()),

@@ -157,7 +157,7 @@ impl Series {
         let mut shared = Vec::new();
         // Without `select`, each point has the tag `sender` anyway.
         if self.has_sender_tag && rule.select().is_some() && !labeled.names_sender(message) {
-            shared.push(("sender", text(message.key())));
+            shared.push(("sender", text(&rule.sender_of(message))));
         }
         // A window adds up the parts of a device, unless they are in its groups.
         for (name, property) in PARTS.into_iter().filter(|_| self.has_sender_tag && !has_window) {

@@ -25,7 +25,7 @@ use fleetline_types::Offset;
 use crate::budget::within;
 use crate::row::MessageRow;
 use crate::rule::Rule;
-use crate::rule::groups::{GroupValues, Share, Window};
+use crate::rule::groups::{GroupValues, Share, Window, data_key};
 use crate::{Counts, Inputs, Message, Output, Rules};
 
 /// The memory of a group's entry, without its ID.
@@ -176,18 +176,18 @@ impl Aggregation {
     /// Returns `false` if there is no room to remember them. Pass this message and the following ones again after the last
     /// [`Aggregation::add`], and ignore the result then.
     pub fn exclude(&mut self, rules: &Rules, message: &Message, inputs: Inputs<'_>) -> bool {
-        let sender = &message.key()[..];
         let has_room = self.bytes < self.bytes_max / 2;
         if !has_room && self.results.is_empty() {
             return false;
         }
-        let is_needed = |rule: &Rule| self.may_need(rule, sender, has_room);
+        let is_needed = |rule: &Rule| self.may_need(rule, message, has_room);
         if !rules.reading(message).any(is_needed) {
             return true;
         }
         for Sample { rule, shares, .. } in samples(rules, message, inputs) {
+            let sender = rule.sender_of(message);
             for values in shares.into_iter().filter_map(|share| share.values.ok()) {
-                let id = group_id(rule, sender, &values.key);
+                let id = group_id(rule, &sender, &values.key);
                 match self.find(rule, &id) {
                     Some(Some(place)) => self.results[place].is_excluded = true,
                     None if has_room => self.insert(rule, &id, None),
@@ -200,9 +200,8 @@ impl Aggregation {
 
     /// Adds the next message to its groups. With `is_counted`, it also counts in [`WindowCounts`].
     pub fn add(&mut self, rules: &Rules, message: &Message, inputs: Inputs<'_>, is_counted: bool) {
-        let sender = &message.key()[..];
         let is_open = self.until.is_none();
-        let is_needed = |rule: &Rule| self.may_need(rule, sender, false);
+        let is_needed = |rule: &Rule| self.may_need(rule, message, false);
         if !is_counted && !is_open && !rules.reading(message).any(is_needed) {
             return;
         }
@@ -214,10 +213,11 @@ impl Aggregation {
                 self.counts.routes.add(&rule.name, !shares.is_empty(), is_error);
             }
             has_matched |= !shares.is_empty();
+            let sender = rule.sender_of(message);
             for Share { item, values } in shares {
                 let (id, window, totals) = match values {
                     Ok(values) => {
-                        (Some(group_id(rule, sender, &values.key)), values.window, Ok(values.totals))
+                        (Some(group_id(rule, &sender, &values.key)), values.window, Ok(values.totals))
                     }
                     Err(reason) => (None, None, Err(reason)),
                 };
@@ -229,7 +229,7 @@ impl Aggregation {
                             self.insert(rule, &id, Some(self.results.len()));
                         }
                         if let Some(window) = window {
-                            self.look_back(sender, window);
+                            self.look_back(&data_key(message), window);
                         }
                         let Some(rule) = self.series_of(rule).map(|series| series.rule.clone()) else {
                             continue;
@@ -263,20 +263,20 @@ impl Aggregation {
 
     /// Whether [`Aggregation::add_neighbor`] can use this message. This doesn't read its body.
     pub fn needs_neighbor(&self, message: &Message) -> bool {
-        self.lookbacks.get(&message.key()[..]).is_some_and(|start_ms| message.enqueued.0 >= *start_ms)
+        self.lookbacks.get(&*data_key(message)).is_some_and(|start_ms| message.enqueued.0 >= *start_ms)
     }
 
     /// Adds a message outside the window to the groups that have a window of the device's time. Call it after the last
     /// [`Aggregation::add`].
     pub fn add_neighbor(&mut self, rules: &Rules, message: &Message, inputs: Inputs<'_>, neighbor: Neighbor) {
-        let sender = &message.key()[..];
         for Sample { rule, shares, .. } in samples(rules, message, inputs) {
+            let sender = rule.sender_of(message);
             for GroupValues { key, window, totals } in
                 shares.into_iter().filter_map(|share| share.values.ok())
             {
                 let counts =
                     window.is_some_and(|window| message.enqueued.0 >= self.window.lookback_start_ms(window));
-                let Some(Some(place)) = self.find(rule, &group_id(rule, sender, &key)).filter(|_| counts)
+                let Some(Some(place)) = self.find(rule, &group_id(rule, &sender, &key)).filter(|_| counts)
                 else {
                     continue;
                 };
@@ -306,9 +306,10 @@ impl Aggregation {
         (self.results, self.counts)
     }
 
-    /// Whether a message of this sender can change a result. `takes_new` tells whether a new group would be kept.
-    fn may_need(&self, rule: &Rule, sender: &[u8], takes_new: bool) -> bool {
-        rule.has_grouping_key() || self.find(rule, sender).map_or(takes_new, |place| place.is_some())
+    /// Whether this message can change a result. `takes_new` tells whether a new group would be kept.
+    fn may_need(&self, rule: &Rule, message: &Message, takes_new: bool) -> bool {
+        rule.has_grouping_key()
+            || self.find(rule, &rule.sender_of(message)).map_or(takes_new, |place| place.is_some())
     }
 
     fn find(&self, rule: &Rule, id: &[u8]) -> Option<Option<usize>> {

@@ -6,11 +6,13 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use fleetline_query::{JsonText, Path, Projection, Row, Totals, Unconverted};
+use fleetline_topics::sparkplug::data_topic;
 use fleetline_types::TimestampMs;
 use fleetline_types::utc::format_time;
 use serde_json::Value;
 
 use super::{OBJECT_BYTES_MAX, OUTPUTS_MAX, Outcome, Rule, SELECTED_BYTES_MAX, for_items};
+use crate::Message;
 use crate::row::MessageRow;
 
 /// The most bytes of the values that tell groups apart.
@@ -51,10 +53,23 @@ pub(crate) struct GroupValues {
     pub(crate) totals: Totals,
 }
 
+/// The key of a message. For a Sparkplug birth, it is the key of the data messages that follow.
+pub(crate) fn data_key(message: &Message) -> Cow<'_, [u8]> {
+    match message.topic().and_then(data_topic) {
+        Some(topic) => Cow::Owned(topic.into_bytes()),
+        None => Cow::Borrowed(&message.key()[..]),
+    }
+}
+
 impl Rule {
     /// Whether a sender can have several groups in a window.
     pub(crate) fn has_grouping_key(&self) -> bool {
         self.parsed.group_by.is_some() || self.has_device_time()
+    }
+
+    /// The sender whose groups a message belongs to.
+    pub(crate) fn sender_of<'m>(&self, message: &'m Message) -> Cow<'m, [u8]> {
+        if self.joins_births { data_key(message) } else { Cow::Borrowed(&message.key()[..]) }
     }
 
     pub(crate) fn has_device_time(&self) -> bool {

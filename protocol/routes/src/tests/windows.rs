@@ -4,11 +4,15 @@ use super::*;
 use crate::{Aggregation, Window};
 
 /// The outputs of one window with these messages, and the errors of the route.
-fn aggregate(mut route: Value, bodies: &[&str]) -> (Vec<Output>, u64) {
+fn aggregate(route: Value, bodies: &[&str]) -> (Vec<Output>, u64) {
+    aggregate_messages(route, bodies.iter().map(|body| telemetry(body)))
+}
+
+fn aggregate_messages(mut route: Value, messages: impl Iterator<Item = Message>) -> (Vec<Output>, u64) {
     route["window"] = json!("10s");
     let (rules, inputs) = (routes(json!([route])), Inputs::default());
-    let numbered = |(at, body): (usize, &&str)| Message { offset: Offset(at as u64), ..telemetry(body) };
-    let messages: Vec<Message> = bodies.iter().enumerate().map(numbered).collect();
+    let numbered = |(at, message): (usize, Message)| Message { offset: Offset(at as u64), ..message };
+    let messages: Vec<Message> = messages.enumerate().map(numbered).collect();
     let mut aggregation = Aggregation::new(Window::at(messages[0].enqueued, 10_000), usize::MAX);
     for message in &messages {
         aggregation.add(&rules, message, inputs, true);
@@ -73,6 +77,25 @@ fn a_selected_name_never_labels_the_values_of_another_sensor() {
     );
     let explicit = json!({ "select": select, "groupBy": "$connectionDeviceId" });
     assert_eq!(texts(&aggregate(explicit, &bodies).0), [r#"{"v":7,"id":"A"}"#]);
+}
+
+#[test]
+fn a_sparkplug_birth_and_its_data_have_one_result() {
+    // The metric `t` with an integer value.
+    let published_with = |(topic, value): (&str, char)| {
+        published(&format!("spBv1.0/g/{topic}"), &format!("\x12\x07\x0a\x01t\x20\x03\x50{value}"))
+    };
+    let sent = [("DBIRTH/e/a", '\x01'), ("DDATA/e/a", '\x02'), ("DDATA/e/b", '\x04'), ("DCMD/e/a", '\x08')];
+    let results = |label: &str| {
+        let select = format!("{label} AS l, $item.name AS m, SUM($item.value) AS v");
+        let route = json!({ "source": "Topics", "filter": "#", "decode": "sparkplug", "each": "$body.metrics", "select": select });
+        texts(&aggregate_messages(route, sent.into_iter().map(published_with)).0).join(" ")
+    };
+    assert_eq!(
+        results("$topic[4]"),
+        r#"{"l":"a","m":"t","v":3} {"l":"b","m":"t","v":4} {"l":"a","m":"t","v":8}"#
+    );
+    assert!(results("$topic[2]").starts_with(r#"{"l":"DBIRTH","m":"t","v":1} {"l":"DDATA","m":"t","v":2}"#));
 }
 
 #[test]
