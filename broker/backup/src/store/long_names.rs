@@ -42,9 +42,11 @@ pub(super) fn split(location: &Path) -> Result<Path> {
 
 fn split_segment(segment: &str) -> String {
     let mut stored = String::with_capacity(segment.len());
+    let mut piece_start = 0;
     for (at, character) in segment.char_indices() {
-        if segment.len() > NAME_BYTES_MAX && at > 0 && at.is_multiple_of(PIECE_BYTES) {
+        if segment.len() > NAME_BYTES_MAX && at - piece_start >= PIECE_BYTES {
             stored.push_str(JOINT);
+            piece_start = at;
         }
         stored.push(character);
     }
@@ -73,6 +75,9 @@ mod tests {
         let stored = path(format!("uploads/d/{piece}~/~{piece}~/~../f"));
         assert_eq!(split(&long).unwrap(), stored);
         assert_eq!(join(stored), long);
+        let wide = "温".repeat(67);
+        let long = path(format!("uploads/d/{wide}{wide}"));
+        assert_eq!(split(&long).unwrap(), path(format!("uploads/d/{wide}~/~{wide}")));
         let others = [format!("uploads/d/{longest}"), format!("out/{longest}x"), "uploads/a~/~b".to_owned()];
         for other in others.map(path) {
             assert_eq!(split(&other).unwrap(), other);

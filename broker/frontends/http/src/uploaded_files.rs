@@ -2,9 +2,9 @@
 //! signed URLs that the Azure Storage SDKs understand.
 //!
 //! ```text
-//! uploads/{device}/{name}            a file
+//! uploads/{device}/{name}            a file (`keys`)
 //! blocks/{device}/{name}/{block}     a block of a file, which stays until the upload ends
-//! properties/{hash of its name}      its content type and metadata, if it has any
+//! properties/{hash of its name}      its content type, metadata and block list, if it has any
 //! pending/{…}                        the store's notes on writes in progress, and leftovers of release 0.4.0 (`spares`)
 //! store-id                           tells the stores of a cluster's nodes apart
 //! ```
@@ -34,6 +34,7 @@ mod documents;
 mod errors;
 mod expiry;
 mod joins;
+mod keys;
 mod locks;
 pub(super) mod open_uploads;
 mod peers;
@@ -43,6 +44,7 @@ mod quotas;
 mod service;
 pub(super) mod signed_url;
 mod spares;
+mod stored_blocks;
 mod structured_body;
 mod unsupported;
 mod write;
@@ -52,7 +54,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
-use fleetline_types::percent;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use object_store::{GetOptions, GetResult, ObjectMeta, ObjectStore, ObjectStoreExt};
@@ -68,7 +69,9 @@ pub use documents::DOCUMENTS;
 use errors::StorageError;
 use expiry::Undeleted;
 use joins::Joins;
+use keys::{blob_at, file};
 use locks::Locks;
+use properties::Properties;
 use quotas::Accounts;
 pub use service::UploadService;
 use spares::Spares;
@@ -79,7 +82,7 @@ pub(crate) const CONTAINER: &str = "uploads";
 const BLOCKS: &str = "blocks";
 /// Markers that release 0.3.0 has stored. They are only removed.
 const FINISHED: &str = "finished";
-/// Content types and metadata of files.
+/// Content types, metadata and block lists of files.
 const PROPERTIES: &str = "properties";
 /// Data of unfinished writes.
 const PENDING: &str = "pending";
@@ -182,7 +185,7 @@ impl From<&ObjectMeta> for Found {
 }
 
 impl ObjectFront {
-    /// Files in `store`.
+    /// Files in a `store` whose objects can have attributes, such as a bucket.
     pub fn new(store: Arc<dyn ObjectStore>, limits: ObjectLimits) -> Arc<ObjectFront> {
         ObjectFront::with(store, limits, None)
     }
@@ -230,6 +233,35 @@ impl ObjectFront {
         }
     }
 
+    /// Like [`ObjectFront::find_in_cluster`], with the file's properties.
+    async fn describe_in_cluster(&self, blob: &str) -> Result<Option<(Found, Properties)>, StorageError> {
+        if let Some(directory) = self.directory() {
+            return Ok(directory.find(blob).await?.map(|located| (located.found, located.properties)));
+        }
+        let Some(found) = self.find(blob).await? else { return Ok(None) };
+        Ok(Some((found, Properties::load(self, blob).await?)))
+    }
+
+    /// The key for a write of a file. Nodes of the previous release read only the former key.
+    async fn key_to_write(&self, blob: &str, has_unicode_keys: bool) -> object_store::Result<Path> {
+        let location = file(blob);
+        match keys::former(&location).filter(|_| !has_unicode_keys) {
+            // Another node may have learned of the new level first.
+            Some(former) if if_present(self.store.head(&location).await)?.is_none() => Ok(former),
+            _ => Ok(location),
+        }
+    }
+
+    /// Deletes the object with the former key of a file, if there is such an object.
+    async fn delete_former(&self, location: &Path) -> object_store::Result<()> {
+        if let Some(former) = keys::former(location)
+            && if_present(self.store.head(&former).await)?.is_some()
+        {
+            if_present(self.store.delete(&former).await)?;
+        }
+        Ok(())
+    }
+
     /// Removes a file's blocks on all nodes.
     pub(super) async fn forget_blocks_in_cluster(&self, blob: &str) {
         self.forget_blocks(blob).await;
@@ -242,8 +274,19 @@ impl ObjectFront {
 
     /// Reads a file, its properties or a block from this node's store.
     async fn get(&self, location: &Path, options: GetOptions) -> object_store::Result<GetResult> {
-        let result = self.store.get_opts(location, options.clone()).await;
-        if matches!(result, Err(object_store::Error::NotFound { .. }))
+        let is_missing = |result: &object_store::Result<GetResult>| {
+            matches!(result, Err(object_store::Error::NotFound { .. }))
+        };
+        let mut result = self.store.get_opts(location, options.clone()).await;
+        if let Some(former) = keys::former(location) {
+            // A write may move the file from its former key between two requests.
+            for key in [&former, location] {
+                if is_missing(&result) {
+                    result = self.store.get_opts(key, options.clone()).await;
+                }
+            }
+        }
+        if is_missing(&result)
             && let Some(spare) = self.spares.of(&*self.store, location).await
         {
             return self.store.get_opts(&spare, options).await;
@@ -263,6 +306,7 @@ impl ObjectFront {
 
     async fn delete_if_present(&self, location: &Path) -> object_store::Result<()> {
         self.spares.remove(&*self.store, location).await?;
+        self.delete_former(location).await?;
         if_present(self.store.delete(location).await).map(drop)
     }
 
@@ -349,19 +393,6 @@ fn if_present<T>(result: object_store::Result<T>) -> object_store::Result<Option
         Err(object_store::Error::NotFound { .. }) => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-fn file(blob: &str) -> Path {
-    std::iter::once(CONTAINER).chain(blob.split('/')).collect()
-}
-
-/// The name of the file at a location. `None` for other objects.
-fn blob_at(location: &Path) -> Option<String> {
-    let path: &str = location.as_ref();
-    let encoded = path.strip_prefix(CONTAINER)?.strip_prefix('/')?;
-    let blob = percent::decode(encoded).ok()?.into_owned();
-    // An operator may have stored an object under a name that no upload gets.
-    (file(&blob) == *location).then_some(blob)
 }
 
 fn blocks(blob: &str) -> Path {

@@ -5,10 +5,11 @@
 //! | PUT with `x-ms-blob-type: BlockBlob` | writes the file |
 //! | PUT with `comp=block&blockid=…` | stores a block |
 //! | PUT with `comp=blocklist` | joins blocks into the file (`joins`) |
+//! | GET with `comp=blocklist` | lists the file's blocks (`stored_blocks`) |
 //! | GET, HEAD | reads the file |
 //! | DELETE | deletes the file |
 //!
-//! All but a block honor `If-Match`. A write checks it only before it begins. Errors have the XML form of Blob Storage.
+//! All but a block and a listing of blocks honor `If-Match`. A write checks it only before it begins. Errors have the XML form of Blob Storage.
 //! `checksums` protects the transfers, and `unsupported` refuses other features.
 
 use std::ops::Range;
@@ -28,7 +29,6 @@ use futures::{StreamExt, TryStreamExt};
 use http::{Method, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
-use object_store::path::Path;
 use object_store::{GetOptions, GetRange};
 use tokio::time::Instant;
 
@@ -40,7 +40,7 @@ use super::permit::{DEVICE_REVOKED, Permit, finished, is_device_current};
 use super::properties::Properties;
 use super::quotas::{Part, Writing, device_of};
 use super::write::Writer;
-use super::{Found, ObjectFront, block, block_list, file, joins, signed_url, unsupported};
+use super::{Found, ObjectFront, block, block_list, file, joins, signed_url, stored_blocks, unsupported};
 use crate::call::{Call, Endpoint};
 use crate::reply::{self, Answer, Body};
 use crate::{authentication, refusal_log};
@@ -166,12 +166,18 @@ async fn perform(call: &mut Call) -> Stored {
     let blob = call.params.get("file").to_owned();
     unsupported::check(call)?;
     let comp = call.query.get("comp").map(str::to_ascii_lowercase);
-    let unknown = || StorageError::bad("InvalidQueryParameterValue", "comp is neither block nor blocklist");
+    let unknown = || {
+        let text = "comp can be block or blocklist in a PUT, and blocklist in a GET";
+        StorageError::bad("InvalidQueryParameterValue", text)
+    };
     if call.method != Method::PUT {
-        return match (call.method.clone(), comp) {
+        return match (call.method.clone(), comp.as_deref()) {
             (Method::GET, None) => {
                 let response = if_unchanged(call, read(call, &objects, &blob).await?)?;
                 checksums::protect(call, response).await
+            }
+            (Method::GET, Some("blocklist")) => {
+                stored_blocks::list(&objects, &blob, call.query.get("blocklisttype")).await
             }
             (Method::HEAD, None) => if_unchanged(call, head(&objects, &blob).await?),
             (Method::DELETE, None) => delete(&objects, &blob, Conditions::of(call).etag).await,
@@ -229,13 +235,7 @@ fn described(status: StatusCode, found: &Found) -> Response<Body> {
 }
 
 async fn head(objects: &ObjectFront, blob: &str) -> Stored {
-    let (found, properties) = if let Some(directory) = objects.directory() {
-        let located = directory.find(blob).await?.ok_or_else(StorageError::missing)?;
-        (located.found, located.properties)
-    } else {
-        let found = objects.find(blob).await?.ok_or_else(StorageError::missing)?;
-        (found, Properties::load(objects, blob).await?)
-    };
+    let (found, properties) = objects.describe_in_cluster(blob).await?.ok_or_else(StorageError::missing)?;
     let mut response = described(StatusCode::OK, &found);
     put_kind(&mut response, &properties);
     reply::put(&mut response, "content-length", &found.size.to_string());
@@ -353,7 +353,10 @@ async fn put_blob(call: &mut Call, permit: &Permit) -> Stored {
     }
     let properties = Properties::of(call, true)?;
     let replaced = Conditions::of(call).check_write(&permit.objects, &permit.blob).await?;
-    let writer = write_body(call, permit, file(&permit.blob), Part::File(replaced)).await?;
+    let verifier = Verifier::of(call, true)?;
+    let writing = Writing::begin(&permit.objects, &permit.blob, Part::File(replaced)).await?;
+    let mut writer = Writer::of_file(permit, &properties, writing).await?;
+    write_body(call, verifier, &permit.objects, &mut writer).await?;
     let found = writer.store_file(&properties).await?;
     Ok(taken(described(StatusCode::CREATED, &found)))
 }
@@ -369,7 +372,11 @@ async fn put_block(call: &mut Call, permit: &Permit) -> Stored {
     let id = id.ok_or_else(|| StorageError::bad("InvalidBlockId", "blockid is not a block's id"))?;
     let location = block(&permit.blob, &id);
     let part = permit.objects.accounts.block(&location);
-    write_body(call, permit, location, part).await?.store_block(&id).await?;
+    let verifier = Verifier::of(call, false)?;
+    let mut writer =
+        Writer::new(permit, location, Writing::begin(&permit.objects, &permit.blob, part).await?);
+    write_body(call, verifier, &permit.objects, &mut writer).await?;
+    writer.store_block(&id).await?;
     Ok(taken(reply::empty(StatusCode::CREATED)))
 }
 
@@ -393,21 +400,18 @@ async fn put_block_list(call: &mut Call, permit: Permit) -> Stored {
     Ok(taken(described(StatusCode::CREATED, &found)))
 }
 
-/// Writes the request's body, and returns the writer for the caller to finish.
-async fn write_body<'a>(
+/// Passes the request's body to the writer, which the caller then finishes.
+async fn write_body(
     call: &mut Call,
-    permit: &'a Permit,
-    location: Path,
-    part: Part,
-) -> Result<Writer<'a>, StorageError> {
-    let verifier = Verifier::of(call, matches!(part, Part::File(_)))?;
-    let writing = Writing::begin(&permit.objects, &permit.blob, part).await?;
-    let mut writer = Writer::new(permit, location, writing);
+    verifier: Verifier,
+    objects: &ObjectFront,
+    writer: &mut Writer<'_>,
+) -> Result<(), StorageError> {
     let body: Incoming =
         call.take_body().map_err(|error| StorageError::bad("InvalidHeaderValue", error.text))?;
-    copy_body(body, verifier, &permit.objects, &mut writer).await?;
+    copy_body(body, verifier, objects, writer).await?;
     call.confirm_caller().await.map_err(refused_body)?;
-    Ok(writer)
+    Ok(())
 }
 
 async fn copy_body(

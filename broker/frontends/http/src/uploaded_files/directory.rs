@@ -361,6 +361,11 @@ impl Directory {
 
     // ---- blocks
 
+    /// Whether blocks get a location. A hub of one node needs none.
+    pub(super) fn records_blocks(&self) -> bool {
+        !self.others().is_empty()
+    }
+
     /// Runs `write`, which stores a block on this node, and makes that block the newest with its ID.
     pub(super) async fn store_block(
         &self,
@@ -368,7 +373,7 @@ impl Directory {
         id: &[u8],
         write: impl Future<Output = Result<(), StorageError>>,
     ) -> Result<(), StorageError> {
-        if self.others().is_empty() {
+        if !self.records_blocks() {
             return write.await;
         }
         let key = block_key(&permit.blob, id);
@@ -430,7 +435,7 @@ impl Directory {
     }
 
     /// Each node limits the number of a file's blocks, so the list has a limit too.
-    async fn block_locations(&self, blob: &str) -> Result<Vec<Entry<Location>>, StorageError> {
+    pub(super) async fn block_locations(&self, blob: &str) -> Result<Vec<Entry<Location>>, StorageError> {
         let scan = BLOCK_LOCATIONS.scan(&*self.devices, self.partition(blob), &block_key(blob, &[]));
         Ok(scan.all().await?)
     }

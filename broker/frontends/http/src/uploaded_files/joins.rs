@@ -12,6 +12,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use bytes::Bytes;
+use data_encoding::BASE64;
 use fleetline_runtime::Codec;
 use fleetline_runtime::rpc::{Method, ServiceId};
 use futures::stream::{self, BoxStream};
@@ -30,7 +31,7 @@ use super::permit::Permit;
 use super::properties::Properties;
 use super::quotas::{Part, Writing};
 use super::write::Writer;
-use super::{Found, ObjectFront, block, digest, file};
+use super::{Found, ObjectFront, block, digest};
 
 /// Returns the progress of the called node's join with this key.
 pub(super) const PROGRESS: Method<String, Progress> =
@@ -119,7 +120,7 @@ struct Block {
 pub(super) async fn join(
     permit: Permit,
     ids: Vec<Vec<u8>>,
-    properties: Properties,
+    mut properties: Properties,
     conditions: &Conditions,
 ) -> Result<Found, StorageError> {
     let objects = permit.objects.clone();
@@ -136,7 +137,8 @@ pub(super) async fn join(
     let work = async move {
         let (objects, blob) = (&*permit.objects, permit.blob.as_str());
         let writing = Writing::begin(objects, blob, Part::Joined(replaced)).await?;
-        let mut writer = Writer::new(&permit, file(blob), writing);
+        let mut writer = Writer::of_file(&permit, &properties, writing).await?;
+        properties.blocks = blocks.iter().map(|block| (BASE64.encode(&block.id), block.size)).collect();
         writer.expect(blocks.iter().map(|block| block.size).sum()).await?;
         permit.take_turn().await?;
         let is_local = |block: &&Block| block.elsewhere.is_none();

@@ -1,12 +1,13 @@
-//! The content type and the metadata of an uploaded file.
+//! The content type, the metadata and the block list of an uploaded file.
 //!
 //! They are stored as a small JSON object beside the file, because a local folder can't hold attributes. A file without such
-//! an object has the type `application/octet-stream` and no metadata.
+//! an object has the type `application/octet-stream` and no metadata. In a bucket, the file's own object has the content type
+//! too, for programs that read the bucket.
 
 use std::collections::BTreeMap;
 
 use http::Response;
-use object_store::{GetOptions, ObjectStoreExt};
+use object_store::{Attribute, Attributes, GetOptions, ObjectStoreExt};
 use serde::{Deserialize, Serialize};
 
 use super::errors::StorageError;
@@ -28,6 +29,9 @@ const TYPE_BYTES_MAX: usize = 1024;
 pub(super) struct Properties {
     content_type: Option<String>,
     metadata: BTreeMap<String, String>,
+    /// The Base64 ID and the size of each block, if a block list has written the file. Earlier releases ignore this field.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) blocks: Vec<(String, u64)>,
 }
 
 impl Properties {
@@ -52,7 +56,7 @@ impl Properties {
             return Err(StorageError::bad("MetadataTooLarge", text));
         }
         let content_type = content_type.filter(|value| *value != DEFAULT_TYPE).map(str::to_owned);
-        Ok(Properties { content_type, metadata })
+        Ok(Properties { content_type, metadata, blocks: Vec::new() })
     }
 
     /// The stored properties of a file.
@@ -74,6 +78,17 @@ impl Properties {
         let text = serde_json::to_vec(self).map_err(StorageError::internal)?;
         objects.store.put(&location, text.into()).await.map_err(StorageError::internal)?;
         Ok(objects.spares.remove(&*objects.store, &location).await?)
+    }
+
+    /// The attributes of the file's object in a bucket.
+    pub(super) fn attributes(&self) -> Attributes {
+        let mut attributes = Attributes::new();
+        if let Some(content_type) = &self.content_type {
+            attributes.insert(Attribute::ContentType, content_type.clone().into());
+            // A browser must not run a device's file as a page.
+            attributes.insert(Attribute::ContentDisposition, "attachment".into());
+        }
+        attributes
     }
 
     /// Adds the properties to a response.

@@ -7,23 +7,25 @@
 use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
+use fleetline_types::Feature;
 use futures::future::try_join;
 use futures::{Stream, StreamExt, TryStreamExt};
 use http::StatusCode;
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStoreExt, PutPayload};
+use object_store::{Attributes, MultipartUpload, PutPayload};
 
 use super::errors::StorageError;
 use super::permit::Permit;
 use super::properties::Properties;
 use super::quotas::Writing;
-use super::{Found, ObjectFront};
+use super::{Found, ObjectFront, file};
 
 /// A file or a block that is being written. If the writer is dropped, nothing is stored, and the store discards its parts.
 pub(super) struct Writer<'a> {
     front: &'a ObjectFront,
     permit: &'a Permit,
     location: Path,
+    attributes: Attributes,
     writing: Writing<'a>,
     buffer: BytesMut,
     upload: Option<Box<dyn MultipartUpload>>,
@@ -31,7 +33,24 @@ pub(super) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub(super) fn new(permit: &'a Permit, location: Path, writing: Writing<'a>) -> Writer<'a> {
-        Writer { front: &permit.objects, permit, location, writing, buffer: BytesMut::new(), upload: None }
+        let (front, attributes) = (&*permit.objects, Attributes::new());
+        Writer { front, permit, location, attributes, writing, buffer: BytesMut::new(), upload: None }
+    }
+
+    /// A writer of the whole file.
+    pub(super) async fn of_file(
+        permit: &'a Permit,
+        properties: &Properties,
+        writing: Writing<'a>,
+    ) -> Result<Writer<'a>, StorageError> {
+        let has_unicode_keys = permit.gateway.hub.supports(Feature::UnicodeFileKeys);
+        let location = permit.objects.key_to_write(&permit.blob, has_unicode_keys).await?;
+        let mut writer = Writer::new(permit, location, writing);
+        // A directory can't hold attributes.
+        if writer.front.room.is_none() {
+            writer.attributes = properties.attributes();
+        }
+        Ok(writer)
     }
 
     /// Announces at least this many bytes, so that an upload without space is refused before it is sent.
@@ -96,9 +115,11 @@ impl<'a> Writer<'a> {
         let part = PutPayload::from(self.buffer.split().freeze());
         let upload = match &mut self.upload {
             Some(upload) => upload,
-            none => none.insert(
-                self.front.store.put_multipart(&self.location).await.map_err(StorageError::internal)?,
-            ),
+            none => {
+                let begun =
+                    self.front.store.put_multipart_opts(&self.location, self.attributes.clone().into());
+                none.insert(begun.await.map_err(StorageError::internal)?)
+            }
         };
         upload.put_part(part).await.map_err(StorageError::internal)
     }
@@ -107,11 +128,14 @@ impl<'a> Writer<'a> {
     pub(super) async fn store_file(mut self, properties: &Properties) -> Result<Found, StorageError> {
         let (front, permit) = (self.front, self.permit);
         let write = async move {
-            let _lock = front.replacing.lock(self.location.to_string()).await;
+            let _lock = front.replacing.lock(file(&permit.blob).to_string()).await;
             permit.take_turn().await?;
             self.commit().await?;
             let size = self.writing.stored();
             front.spares.remove(&*front.store, &self.location).await?;
+            if let Err(error) = front.delete_former(&self.location).await {
+                tracing::warn!(file = ?permit.blob, %error, "a replaced file stays under its percent-encoded key");
+            }
             properties.save(front, &permit.blob).await?;
             let replaced =
                 || StorageError::unavailable("another request has changed the file at the same time");
@@ -158,7 +182,10 @@ impl<'a> Writer<'a> {
         self.permit.claim().await?;
         let committed = match &mut self.upload {
             Some(upload) => upload.complete().await,
-            None => self.front.store.put(&self.location, self.buffer.split().freeze().into()).await,
+            None => {
+                let content = self.buffer.split().freeze().into();
+                self.front.store.put_opts(&self.location, content, self.attributes.clone().into()).await
+            }
         };
         committed.map(drop).map_err(StorageError::internal)
     }

@@ -84,7 +84,7 @@ async fn a_shared_disk_keeps_its_reserve() {
     assert_eq!((sent.status, world.hub.records().len()), (204, 1));
 }
 
-/// Each of these characters takes 9 bytes in the store. The store of a directory splits such a name.
+/// Each of these characters takes 3 bytes in the store. The store of a directory splits such a name.
 #[tokio::test]
 async fn a_name_may_be_longer_than_a_file_name_on_disk() {
     let store = Arc::new(InMemory::new());
@@ -92,10 +92,10 @@ async fn a_name_may_be_longer_than_a_file_name_on_disk() {
     let world = World::with_files(files.clone(), HttpLimits::default());
     let _service = UploadService::new(world.node.clone(), &files, true);
     world.add_device("d").await;
-    let name = "温".repeat(29);
+    let name = "温".repeat(90);
     let target = address(&begin(&world, &name).await, "").replace('温', "%E6%B8%A9");
     assert_eq!(put(&world, &target, 10).await.0, 201);
-    assert_eq!(store.head(&Path::from(format!("uploads/d/{name}"))).await.unwrap().size, 10);
+    assert_eq!(store.head(&Path::parse(format!("uploads/d/{name}")).unwrap()).await.unwrap().size, 10);
 }
 
 /// Blocks that are sent at once share their file's bound, and one that isn't finished gives back what it had.

@@ -9,7 +9,7 @@ use futures::TryStreamExt;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::{Attribute, ObjectStore, ObjectStoreExt};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -152,9 +152,50 @@ async fn each_block_is_written_read_and_deleted_once() {
     assert_eq!(hub.commit(1, &upload, &list).await, 201);
     hub.finish(&upload, true).await;
     let counts = ["put ", "get ", "delete ", "multipart ", "copy "].map(|operation| hub.count(operation));
-    assert_eq!(counts, [10, 10, 10, 1, 0]);
+    // The eleventh write is the block list.
+    assert_eq!(counts, [11, 10, 10, 1, 0]);
     assert!(hub.count("head ") + hub.count("list ") <= 12, "{:?}", hub.gate.operations.lock());
-    assert_eq!((hub.ask("GET").await.1, hub.names().await), (content, vec!["uploads/d/f".to_owned()]));
+    assert_eq!(hub.ask("GET").await.1, content);
+    assert_eq!(hub.names().await, [format!("properties/{}", hash()), "uploads/d/f".to_owned()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_object_has_the_content_type_of_its_file() {
+    let hub = Hub::start(ThrottleConfig::default(), None).await;
+    let (upload, list, _) = hub.send_blocks().await;
+    for (more, body, kind) in [("&comp=blocklist", list.as_str(), "text/csv"), ("", "small", "image/png")] {
+        let header = format!("x-ms-blob-content-type: {kind}");
+        let put =
+            storage(&hub.nodes[0], "PUT", &address(&upload, more), &[BLOCK_BLOB, &header], body.as_bytes())
+                .await;
+        assert_eq!(put.status, 201);
+        let object = hub.bucket.get(&Path::from("uploads/d/f")).await.unwrap();
+        assert_eq!(&**object.attributes.get(&Attribute::ContentType).unwrap(), kind);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_keeps_the_characters_of_its_name_from_level_6_on() {
+    const ENCODED: &str = "uploads/d/Gr%C3%B6%C3%9Fe.csv";
+    let hub = Hub::start(ThrottleConfig::default(), Some(Duration::ZERO)).await;
+    let (node, path) = (&hub.nodes[0], format!("/{ENCODED}"));
+    let ask = async |method: &str| storage(node, method, &path, &[&node.policy("service")], b"").await;
+    let upload = begin(node, "Größe.csv").await;
+    let target = address(&upload, "").replace("öß", "%C3%B6%C3%9F");
+    for (level, content, key) in
+        [(5, "a", ENCODED), (6, "b", "uploads/d/Größe.csv"), (5, "c", "uploads/d/Größe.csv")]
+    {
+        node.hub.release.lock().level = level;
+        assert_eq!(storage(node, "PUT", &target, &[BLOCK_BLOB], content.as_bytes()).await.status, 201);
+        node.hub.release.lock().level = 6;
+        assert_eq!((ask("GET").await.body, hub.names().await), (content.into(), vec![key.to_owned()]));
+    }
+    hub.finish(&upload, true).await;
+    hub.put(ENCODED, "older").await;
+    assert_eq!((ask("DELETE").await.status, ask("GET").await.status), (202, 404));
+    hub.put(ENCODED, "older").await;
+    hub.sweep_after(DAY_MS).await;
+    assert!(hub.names().await.is_empty());
 }
 
 /// The client waits for less than half of the join. Its retries reach either node, during the join or after it.

@@ -60,6 +60,15 @@ impl Node {
         storage(&self.world, "PUT", &address(upload, "&comp=blocklist"), &[], list).await.status
     }
 
+    /// The entries of the response to Get Block List, or the status of the error.
+    async fn blocks(&self, upload: &Value, kind: &str) -> Result<String, u16> {
+        let target = address(upload, &format!("&comp=blocklist&blocklisttype={kind}"));
+        let reply = storage(&self.world, "GET", &target, &[], b"").await;
+        let text = String::from_utf8(reply.body).unwrap();
+        let entries = text.split_once("<BlockList>").and_then(|(_, rest)| rest.strip_suffix("</BlockList>"));
+        entries.map(str::to_owned).ok_or(reply.status)
+    }
+
     async fn finish(&self, upload: &Value, is_success: bool) -> u16 {
         let body = json!({"correlationId": upload["correlationId"], "isSuccess": is_success}).to_string();
         self.world.device("d", "POST", "/devices/d/files/notifications", &[], body.as_bytes()).await.status
@@ -383,4 +392,34 @@ async fn a_file_with_an_open_upload_does_not_expire() {
     assert_eq!(one.finish(&upload, true).await, 204);
     objects.sweep(later_ms).await;
     assert_eq!((one.count("uploads").await, one.count("properties").await), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_learns_which_blocks_have_arrived() {
+    let entries = |name: &str, blocks: &[(&str, u64)]| {
+        let entry = |(id, size): &(&str, u64)| format!("<Block><Name>{id}</Name><Size>{size}</Size></Block>");
+        format!("<{name}Blocks>{}</{name}Blocks>", blocks.iter().map(entry).collect::<String>())
+    };
+    for is_cluster in [false, true] {
+        let one = Node::start(None, 1, Arc::default()).await;
+        let two = if is_cluster { Some(Node::start(Some(&one), 2, Arc::default()).await) } else { None };
+        let other = two.as_ref().unwrap_or(&one);
+        let upload = begin(&one.world, "f").await;
+        assert_eq!(
+            (one.blocks(&upload, "all").await, one.blocks(&upload, "some").await),
+            (Err(404), Err(400))
+        );
+        assert_eq!(one.block(&upload, "AAAA", b"abc").await, 201);
+
+        // The device restarts, and begins another upload of the file.
+        let upload = begin(&other.world, "f").await;
+        assert_eq!(other.blocks(&upload, "uncommitted").await, Ok(entries("Uncommitted", &[("AAAA", 3)])));
+        assert_eq!((other.block(&upload, "BBBB", b"de").await, other.commit(&upload).await), (201, 201));
+        assert_eq!(one.block(&upload, "CCCC", b"f").await, 201);
+        let all = entries("Committed", &[("AAAA", 3), ("BBBB", 2)]) + &entries("Uncommitted", &[("CCCC", 1)]);
+        assert_eq!(one.blocks(&upload, "all").await, Ok(all));
+
+        assert_eq!(one.put(&upload, b"whole").await, 201);
+        assert_eq!(other.blocks(&upload, "committed").await, Ok(entries("Committed", &[])));
+    }
 }

@@ -55,8 +55,14 @@ impl Pair {
         let gate = Arc::new(Gate::default());
         let gated = GatedStore { inner: slow_store.clone(), gate: gate.clone() };
         let limits = ObjectLimits { files_kept: Some(Duration::ZERO), ..ObjectLimits::default() };
-        let objects = ObjectFront::new(store.clone(), limits.clone());
-        let slow_objects = ObjectFront::new(Arc::new(gated), limits);
+        let front = |store: Arc<dyn ObjectStore>| {
+            if is_cloud {
+                ObjectFront::new(store, limits.clone())
+            } else {
+                ObjectFront::on_disk(store, limits.clone(), Arc::new(|| Ok(1 << 40)))
+            }
+        };
+        let (objects, slow_objects) = (front(store.clone()), front(Arc::new(gated)));
         let healthy = World::with_files(objects.clone(), HttpLimits::default());
         healthy.add_device("d").await;
         healthy.hub.start(2);
