@@ -193,7 +193,7 @@ async fn a_confirmed_move_or_deletion_releases_the_waiting_records() {
     let latest = json!({ "to": "latest" });
     for (method, target, body) in [
         ("PATCH", "/hub/functions/app/f/checkpoints", &latest),
-        ("DELETE", "/hub/functions/app", &Json::Null),
+        ("DELETE", "/functions/apps/app", &Json::Null),
     ] {
         let site = Site::with_full_budget(1, "one").await;
         site.rig.services[0].set_enabled("app", "f", false).await.unwrap();

@@ -36,6 +36,8 @@ pub(super) struct Lookahead<'a> {
     /// The sender of the waiting record.
     sender: Bytes,
     backlogs: Arc<Backlogs>,
+    /// The following records before `start`, which are in backlogs.
+    deferred: Vec<u64>,
     start: u64,
     /// The records before this offset are sorted into the queues.
     position: u64,
@@ -72,6 +74,7 @@ impl<'a> Lookahead<'a> {
             counts: HashMap::from([(sender.clone(), 1)]),
             sender,
             backlogs,
+            deferred: Vec::new(),
             start,
             position: start,
             reached: start,
@@ -96,13 +99,21 @@ impl<'a> Lookahead<'a> {
         Some(self.following_from.saturating_duration_since(Instant::now())).filter(|time| !time.is_zero())
     }
 
-    /// Starts again after a witness has succeeded, because its sender now has another first record.
-    pub(super) fn restart(&mut self) {
+    /// Offers the first of these deferred records as following records. The search doesn't see them.
+    pub(super) fn offer_deferred(&mut self, offsets: impl Iterator<Item = u64>) {
+        self.deferred = offsets.take(FOLLOWING_MAX / 2).collect();
+        self.following.extend(&self.deferred);
+    }
+
+    /// Starts again after the witness at `succeeded`, because its sender now has another first record.
+    pub(super) fn restart(&mut self, succeeded: u64) {
+        let deferred = std::mem::take(&mut self.deferred);
         let (sender, backlogs) = (self.sender.clone(), self.backlogs.clone());
         let fresh =
             Lookahead::new(self.function, self.partition, sender, backlogs, self.start, Duration::ZERO);
         let failed = std::mem::take(&mut self.failed);
         *self = Lookahead { failed, reached: self.position(), following_from: self.following_from, ..fresh };
+        self.offer_deferred(deferred.into_iter().filter(|offset| *offset != succeeded));
     }
 
     /// Reads until there is an untried witness. Without `waits`, it also returns at the end of the partition. Cancel-safe.

@@ -214,7 +214,7 @@ impl Run {
                 Ok(None)
             }
             Obstacle { count: 1, failure, mut tries } => {
-                match self.wait_out(first, &mut tries, failure, progress).await? {
+                match self.wait_out(first, &remaining.records[1..], &mut tries, failure, progress).await? {
                     Ok(checked) => {
                         progress.ahead.forget_overtaken(&sender, first.offset);
                         Ok(Some(Resolved::Done { count: 1, checked }))

@@ -88,9 +88,11 @@ impl Series {
 
 impl Run {
     /// Waits until a failed record succeeds, or until the function succeeds with others. The inner error makes it a dead letter.
+    /// `rest` is the rest of its batch.
     pub(super) async fn wait_out(
         &self,
         record: &StreamRecord,
+        rest: &[StreamRecord],
         tries: &mut Tries,
         mut failure: Failure,
         progress: &mut Progress,
@@ -109,6 +111,8 @@ impl Run {
         // A deferred record lies before the position.
         let (backlogs, start) = (self.deferred.backlogs(), progress.position.max(record.offset + 1));
         let mut lookahead = Lookahead::new(function, self.partition, sender, backlogs, start, wait);
+        let later = rest.iter().map(|record| record.offset);
+        lookahead.offer_deferred(later.filter(|offset| *offset < start && !progress.ahead.contains(*offset)));
         let mut report = function.core.outages.waits(&function.app.name, &function.spec.name);
         let mut delays = Retry::backoff(options.backoff.0, options.backoff.1.min(PAUSE_MAX));
         let (mut series, mut since) = (Series::new(), Instant::now());
@@ -254,7 +258,7 @@ impl Run {
         lookahead.failed.remove(&offset);
         progress.ahead.forget_overtaken(&sender, offset);
         progress.ahead.insert(&record, &sender, &progress.state, checked);
-        lookahead.restart();
+        lookahead.restart(offset);
         Ok(Some(true))
     }
 
