@@ -68,7 +68,6 @@ impl Value {
         }
     }
 
-    #[allow(clippy::default_trait_access, reason = "the exporter doesn't export the type of its map")]
     fn write(&self, text: &mut String, name: &'static str, labels: &[Label]) {
         let key = Key::from_parts(name, labels.to_vec());
         let labels = LabelSet::from_key_and_global(&escaped(&key), &Default::default());

@@ -86,13 +86,18 @@ impl Planner {
     fn plan(&self, routing: &Routing, definition: &Endpoint, previous: Option<&Arc<Plan>>) -> Arc<Plan> {
         let name = &*self.context.name;
         let names_endpoint = |names: &[String]| names.iter().any(|other| other == name);
-        let mut relevant = routing.clone();
-        relevant.endpoints.clear();
         // The fallback route depends on the routes of all endpoints.
-        if name != BUILT_IN {
-            relevant.routes.retain(|route| names_endpoint(&route.endpoint_names));
-        }
-        relevant.enrichments.retain(|enrichment| names_endpoint(&enrichment.endpoint_names));
+        let routes =
+            routing.routes.iter().filter(|route| name == BUILT_IN || names_endpoint(&route.endpoint_names));
+        let enrichments =
+            routing.enrichments.iter().filter(|enrichment| names_endpoint(&enrichment.endpoint_names));
+        let relevant = Routing {
+            routes: routes.cloned().collect(),
+            enrichments: enrichments.cloned().collect(),
+            built_in: routing.built_in,
+            fallback_route: routing.fallback_route.clone(),
+            ..Routing::default()
+        };
         let previous = previous.filter(|previous| previous.definition == *definition);
         if let Some(unchanged) = previous.filter(|previous| previous.routing == relevant) {
             return unchanged.clone();
@@ -219,11 +224,11 @@ impl ActiveEndpoint {
     }
 
     /// The endpoint's view of one partition.
-    pub(crate) fn reader(&self, origin: Origin, history: Arc<History>) -> Arc<Reader> {
+    pub(crate) fn reader(&self, history: Arc<History>) -> Arc<Reader> {
         let start_ms = if let Start::At(start) = self.start { start.0 } else { 0 };
         Arc::new(Reader {
             devices: self.cluster.devices(),
-            origin,
+            origin: history.origin.clone(),
             history,
             endpoint: self.name.clone(),
             generation: self.generation,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fleetline_devices::Condition;
 use fleetline_hub::cluster::Cluster;
+use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::setting::{ROUTING, Routing};
 use fleetline_runtime::cursor::{Checkpoint, CursorStore};
@@ -48,10 +49,15 @@ async fn clean(
     Ok(())
 }
 
-/// The setting as this node knows it. A setting that can't be parsed is an error, and not a setting without endpoints.
+/// The setting without its routes. A setting that can't be parsed is an error, and not a setting without endpoints.
+fn endpoints_of(settings: &HubSettings) -> Result<Routing, HubError> {
+    let unreadable = || HubError::Internal("the setting routing can't be parsed".to_owned());
+    let endpoints = settings.try_get(&ROUTING).ok_or_else(unreadable)?.endpoints.clone();
+    Ok(Routing { endpoints, ..Routing::default() })
+}
+
 fn known_routing(cluster: &dyn Cluster) -> Result<Routing, HubError> {
-    let stored = cluster.setting(ROUTING.name).value;
-    ROUTING.decode(&stored).map_err(|error| HubError::Internal(format!("the setting routing: {error}")))
+    endpoints_of(&cluster.devices().settings())
 }
 
 /// Whether something is unused. If it seems so, the setting is confirmed first.
@@ -63,8 +69,8 @@ async fn is_unused(
     if is_used(routing) {
         return Ok(false);
     }
-    let unreadable = || HubError::Internal("the setting routing can't be parsed".to_owned());
-    routing.clone_from(cluster.latest_settings().await?.try_get(&ROUTING).ok_or_else(unreadable)?);
+    let latest = cluster.latest_settings().await?;
+    *routing = endpoints_of(&latest)?;
     Ok(!is_used(routing))
 }
 

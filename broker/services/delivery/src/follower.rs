@@ -1,8 +1,10 @@
 //! Follows one partition for one endpoint, on the partition's leader.
 //!
-//! Each step reads a page, selects its outputs, and gives them to the [`Courier`], which says where the cursor goes. The follower
-//! drops its records before it waits, and reads them again afterwards. It drives a `Cursor` itself, because it also waits for its
-//! endpoint, for memory and for operators.
+//! While it has nothing to deliver, the follower rests: the [`SharedReader`] reads for it, and wakes it with its next outputs. While
+//! it is behind or failing, each step reads a page and selects its outputs. The [`Courier`] gets the outputs, and says where the cursor
+//! goes. The follower drops its records before it waits, and reads them again afterwards.
+//!
+//! A node has thousands of followers, so everything but their rest is in a boxed future.
 //!
 //! From its first delivery on, the follower counts as an open call. When calls are paused, it stores its progress and waits.
 
@@ -10,13 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fleetline_hub::devices::hub::DeviceHub;
+use fleetline_hub::periodic;
 use fleetline_hub::stream::{Hub, HubError};
-use fleetline_routes::Output;
 use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
 use fleetline_runtime::open_calls::{CallGate, OpenCall};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::retry::Retry;
 use fleetline_types::{Offset, PartitionId, Term};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::active_endpoint::{ActiveEndpoint, Pipeline, Plan, Target};
@@ -31,15 +36,15 @@ use crate::progress::PartitionProgress;
 use crate::route_matching::Selector;
 use crate::route_owner::RouteOwner;
 use crate::route_versions::reader::Reader;
+use crate::shared_reader::{
+    Dismissal, IDLE_READ_TIMEOUT, Member, Membership, Place, READ_BYTES, SharedReader,
+};
 use crate::source::Source;
 
-const READ_BYTES: u64 = 1 << 20;
 /// How often the checkpoint is saved while many messages are delivered.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often it is saved while no record matches.
 const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest time that a read waits for records.
-const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a follower that waits for its start time reads the hub's clock, which can jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The pauses after errors of the hub itself.
@@ -48,12 +53,9 @@ const HUB_RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::fr
 const FAILED_STARTS_MAX: u32 = 8;
 
 /// Follows a partition and resends its parked messages, until it is cancelled.
-pub(crate) async fn run(
-    endpoint: Arc<ActiveEndpoint>,
-    partition: PartitionId,
-    reader: Arc<Reader>,
-    term: Term,
-) {
+pub(crate) fn run(endpoint: Arc<ActiveEndpoint>, shared: Arc<SharedReader>) -> BoxFuture<'static, ()> {
+    let (partition, term) = (shared.history.partition, shared.history.term);
+    let reader = endpoint.reader(shared.history.clone());
     let owner = RouteOwner { endpoint: endpoint.clone(), partition, reader: reader.clone(), term };
     let gate = endpoint.cluster.open_calls().of_leader(partition, term);
     let courier = Courier::of_endpoint(
@@ -65,12 +67,14 @@ pub(crate) async fn run(
         gate.clone(),
     );
     let resending = courier.resending();
-    let follower = Follower {
+    let mut wakeups = endpoint.outbox.wakeups.subscribe();
+    let mut follower = Follower {
         hub: endpoint.cluster.hub(),
         devices: endpoint.cluster.devices(),
         endpoint,
         partition,
         reader,
+        shared,
         term,
         progress: courier.parking.progress.clone(),
         courier,
@@ -79,8 +83,13 @@ pub(crate) async fn run(
         counted: Offset(0),
         moved_at: Instant::now(),
         unconfirmed_plan: None,
+        may_rest: false,
+        has_read: false,
     };
-    tokio::join!(biased; follower.run(), resending);
+    async move {
+        tokio::join!(biased; follower.run(&mut wakeups), resending);
+    }
+    .boxed()
 }
 
 struct Follower {
@@ -89,6 +98,7 @@ struct Follower {
     devices: Arc<dyn DeviceHub>,
     partition: PartitionId,
     reader: Arc<Reader>,
+    shared: Arc<SharedReader>,
     term: Term,
     progress: Arc<PartitionProgress>,
     courier: Courier,
@@ -101,20 +111,24 @@ struct Follower {
     moved_at: Instant,
     /// The plan for the records from the cursor's save limit on.
     unconfirmed_plan: Option<Arc<Plan>>,
+    /// Whether the next records are left to the shared reader.
+    may_rest: bool,
+    /// Whether it has been at the end of the log since the cursor was loaded.
+    has_read: bool,
 }
 
 impl Follower {
-    async fn run(mut self) {
+    async fn run(&mut self, wakeups: &mut watch::Receiver<()>) {
         let mut cursor = None;
         let mut retry = HUB_RETRY;
         let mut failed_starts = 0;
         let mut turn = Turn::default();
         loop {
-            turn = match self.advance(&mut cursor, turn).await {
+            turn = match self.advance(&mut cursor, turn, wakeups).await {
                 Ok(wait) => {
                     retry.reset();
                     failed_starts = 0;
-                    self.gate.unless_paused(self.courier.wait(wait)).await.unwrap_or_default()
+                    Box::pin(self.gate.unless_paused(self.courier.wait(wait))).await.unwrap_or_default()
                 }
                 Err(error) => {
                     if matches!(error, HubError::Fenced { .. } | HubError::NotFound(_)) {
@@ -129,7 +143,7 @@ impl Follower {
                         self.progress.failed(&Failure::endpoint(reason));
                     }
                     tracing::debug!(endpoint, partition, %error, "following failed, and will be retried");
-                    self.courier.wait(Wait::Time(retry.next_delay())).await
+                    Box::pin(self.courier.wait(Wait::Time(retry.next_delay()))).await
                 }
             };
         }
@@ -153,9 +167,12 @@ impl Follower {
         }
     }
 
-    async fn open_cursor(&self) -> Result<Cursor<Checkpoint>, HubError> {
+    /// Loads the cursor, and what earlier leaders have left. A wait for the control group or for the start takes no turn.
+    async fn load(&self) -> Result<Cursor<Checkpoint>, HubError> {
         let cluster = &*self.endpoint.cluster;
+        let turn = self.shared.chores.acquire().await;
         let is_new = self.hub.checkpoint_read(self.partition, &self.group()).await?.next.is_none();
+        drop(turn);
         // A node that was down or frozen may lack a new route, and would pass that route's messages. While the control group
         // is unavailable, deliveries continue with the known routes.
         let refreshed = cluster.latest_settings().await;
@@ -170,38 +187,48 @@ impl Follower {
         let created_version = self.endpoint.created_version.unwrap_or(0);
         let confirm =
             async { is_current && cluster.latest_settings().await.is_ok() && self.endpoint.is_current() };
-        take_over(&*self.devices, self.partition, &self.endpoint.name, created_version, confirm).await?;
-        if is_new {
-            self.wait_for_start().await;
+        let mut turn = self.shared.chores.acquire().await;
+        Box::pin(take_over(&*self.devices, self.partition, &self.endpoint.name, created_version, confirm))
+            .await?;
+        if is_new && self.time_to_start().is_some() {
+            drop(turn);
+            while let Some(left) = self.time_to_start() {
+                sleep(left.min(CLOCK_CHECK_INTERVAL)).await;
+            }
+            turn = self.shared.chores.acquire().await;
         }
-        Cursor::open(cluster, self.checkpoint(), self.endpoint.start).await
+        let cursor = Box::pin(Cursor::open(cluster, self.checkpoint(), self.endpoint.start)).await?;
+        Box::pin(self.courier.load()).await?;
+        self.courier.add_finished(Box::pin(self.handover().load(cursor.next)).await?);
+        drop(turn);
+        self.progress.recovered();
+        Ok(cursor)
     }
 
     /// A time in the future would resolve to the end of the log, so the endpoint would get the messages before that time.
-    async fn wait_for_start(&self) {
-        let Start::At(start) = self.endpoint.start else { return };
-        while let left_ms @ 1.. = start.0.saturating_sub(self.devices.now_ms()) {
-            sleep(Duration::from_millis(left_ms).min(CLOCK_CHECK_INTERVAL)).await;
-        }
+    fn time_to_start(&self) -> Option<Duration> {
+        let Start::At(start) = self.endpoint.start else { return None };
+        Some(Duration::from_millis(start.0.saturating_sub(self.devices.now_ms())))
+            .filter(|left| !left.is_zero())
     }
 
-    /// Loads and saves the cursor as needed, and does one step.
-    async fn advance(&mut self, slot: &mut Option<Cursor<Checkpoint>>, turn: Turn) -> Result<Wait, HubError> {
-        let cursor = match slot.take() {
-            Some(cursor) => cursor,
-            None => {
-                let cursor = self.open_cursor().await?;
-                self.courier.load().await?;
-                self.courier.add_finished(self.handover().load(cursor.next).await?);
-                self.progress.recovered();
-                cursor
-            }
-        };
-        let cursor = slot.insert(cursor);
+    /// Loads and saves the cursor as needed, and then rests or does one step.
+    async fn advance(
+        &mut self,
+        slot: &mut Option<Cursor<Checkpoint>>,
+        turn: Turn,
+        wakeups: &mut watch::Receiver<()>,
+    ) -> Result<Wait, HubError> {
+        if slot.is_none() {
+            *slot = Some(Box::pin(self.load()).await?);
+            // The scheduler needs the claim that a step makes.
+            (self.may_rest, self.has_read) = (self.courier.parked().is_empty(), false);
+        }
+        let Some(cursor) = slot.as_mut() else { return Ok(Wait::Nothing) };
         self.courier.move_to(cursor.next);
         if self.gate.is_paused() {
             drop(turn);
-            self.finish_calls(cursor).await?;
+            Box::pin(self.finish_calls(cursor)).await?;
             self.gate.resumed().await;
             return Ok(Wait::Nothing);
         }
@@ -213,26 +240,99 @@ impl Follower {
                 self.progress.recovered();
             }
             self.reader.windows.clear();
-            self.store_progress(cursor).await?;
+            Box::pin(self.store_progress(cursor)).await?;
             self.open = None;
-            self.endpoint.ready().await;
+            Box::pin(self.endpoint.ready()).await;
             return Ok(Wait::Nothing);
         };
+        // A step goes back to the records that were evaluated with an outdated plan.
+        let is_outdated = self.unconfirmed_plan.as_ref().is_some_and(|earlier| !Arc::ptr_eq(earlier, &plan));
+        if std::mem::take(&mut self.may_rest) && !is_outdated {
+            drop(turn);
+            return self.rest(cursor, &plan, wakeups).await;
+        }
         if let Some((follower, source)) = self.own_follower(&plan) {
             drop(turn);
-            self.store_progress(cursor).await?;
-            self.courier
-                .parking
-                .pass(cursor.save_limit().map_or(cursor.next, |limit| limit.min(cursor.next)));
-            (*slot, self.open) = (None, None);
-            tokio::select! {
-                biased;
-                () = self.endpoint.replaced(&plan) => {}
-                () = follower.follow(source, self.checkpoint()) => sleep(SAVE_INTERVAL).await,
-            }
+            Box::pin(self.run_own(&*follower, source, cursor, &plan)).await?;
+            *slot = None;
             return Ok(Wait::Nothing);
         }
-        self.step(cursor, turn).await
+        Box::pin(self.step(cursor, turn)).await
+    }
+
+    /// Leaves the reading to the shared reader, until there are outputs or something has changed.
+    async fn rest(
+        &mut self,
+        cursor: &mut Cursor<Checkpoint>,
+        plan: &Arc<Plan>,
+        wakeups: &mut watch::Receiver<()>,
+    ) -> Result<Wait, HubError> {
+        let member = Member::new(
+            self.endpoint.clone(),
+            plan.clone(),
+            self.reader.clone(),
+            self.courier.parking.clone(),
+            self.courier.wanted_outputs(),
+            Place { next: cursor.next, save_limit: cursor.save_limit(), counted: self.counted },
+        );
+        let membership = self.shared.join(member, self.has_read);
+        let (gate, has_open_call) = (self.gate.clone(), self.open.is_some());
+        let error = tokio::select! {
+            biased;
+            () = membership.dismissed() => None,
+            _ = wakeups.changed() => None,
+            () = gate.paused(), if has_open_call => None,
+            error = self.keep_saved(cursor, &membership) => Some(error),
+        };
+        let (place, dismissal) = membership.leave();
+        drop(membership);
+        cursor.set_save_limit(place.save_limit);
+        self.unconfirmed_plan = place.save_limit.map(|_| plan.clone());
+        self.counted = place.counted;
+        self.move_cursor(cursor, place.next);
+        match (error, dismissal) {
+            (Some(error), _) => return Err(error),
+            (None, Dismissal::Left) => self.may_rest = self.courier.parked().is_empty(),
+            (None, Dismissal::Alone) => {}
+            (None, Dismissal::Matched(outputs)) => {
+                return Box::pin(self.deliver(cursor, plan, outputs, None, Turn::default())).await;
+            }
+        }
+        Ok(Wait::Nothing)
+    }
+
+    /// Saves the checkpoint while the shared reader moves it. Returns only after an error.
+    async fn keep_saved(&mut self, cursor: &mut Cursor<Checkpoint>, membership: &Membership) -> HubError {
+        let shared = self.shared.clone();
+        loop {
+            self.save_in(cursor).map_or_else(|| periodic::tick(IDLE_SAVE_INTERVAL), sleep).await;
+            let _turn = if self.courier.has_delivered { None } else { shared.chores.acquire().await.ok() };
+            let place = membership.place();
+            cursor.next = place.next;
+            cursor.set_save_limit(place.save_limit);
+            if let Err(error) = self.save(cursor).await {
+                return error;
+            }
+        }
+    }
+
+    /// Runs the endpoint's own follower until the plan changes.
+    async fn run_own(
+        &mut self,
+        follower: &dyn OwnFollower,
+        source: Source,
+        cursor: &mut Cursor<Checkpoint>,
+        plan: &Arc<Plan>,
+    ) -> Result<(), HubError> {
+        self.store_progress(cursor).await?;
+        self.courier.parking.pass(cursor.save_limit().map_or(cursor.next, |limit| limit.min(cursor.next)));
+        (self.open, self.unconfirmed_plan) = (None, None);
+        tokio::select! {
+            biased;
+            () = self.endpoint.replaced(plan) => {}
+            () = follower.follow(source, self.checkpoint()) => sleep(SAVE_INTERVAL).await,
+        }
+        Ok(())
     }
 
     /// Stores everything that was delivered, and lets a planned stop or transfer proceed.
@@ -323,9 +423,12 @@ impl Follower {
         else {
             self.move_cursor(cursor, page.next);
             self.courier.recovered();
+            self.may_rest = true;
             return Ok(Wait::Nothing);
         };
-        let Target::Batches(outlet) = &pipeline.target else { return Ok(Wait::Nothing) };
+        if matches!(pipeline.target, Target::Own(..)) {
+            return Ok(Wait::Nothing);
+        }
         self.reader.windows.observe(&page);
         self.progress.set_window(&pipeline.rules);
         if page.skipped > 0 {
@@ -334,12 +437,30 @@ impl Follower {
             self.save(cursor).await?;
         }
         let (outputs, open_for) = self.select(pipeline, page).await?;
+        self.deliver(cursor, &plan, outputs, open_for, turn).await
+    }
+
+    /// Delivers what it can of the outputs from the cursor on. `open_for` is the time until the next window closes.
+    async fn deliver(
+        &mut self,
+        cursor: &mut Cursor<Checkpoint>,
+        plan: &Plan,
+        outputs: Outputs,
+        open_for: Option<Duration>,
+        turn: Turn,
+    ) -> Result<Wait, HubError> {
+        let Ok(Pipeline { target: Target::Batches(outlet), .. }) = &plan.pipeline else {
+            return Ok(Wait::Nothing);
+        };
+        let end = (outputs.lag == 0).then_some(outputs.next);
         if self.open.is_none() && !outputs.outputs.is_empty() {
             let Some(open) = self.gate.try_open() else { return Ok(Wait::Nothing) };
             self.open = Some(open);
         }
         let wait = self.courier.deliver(outlet, outputs, turn).await;
         self.move_cursor(cursor, self.courier.next());
+        self.may_rest = end == Some(cursor.next) && matches!(wait, Ok(Wait::Nothing | Wait::Time(_)));
+        self.has_read |= self.may_rest;
         // These waits can be long, so what was delivered before them is saved now.
         if (open_for.is_some() || matches!(wait, Ok(Wait::Pass(_)))) && self.courier.has_delivered {
             self.save(cursor).await?;
@@ -364,14 +485,8 @@ impl Follower {
         }
         self.progress.count(&selection);
         self.counted = self.counted.max(selection.counted_until());
-        let page_bytes: usize = page.batches.iter().map(|stored| stored.batch.len()).sum();
-        let outputs = Outputs {
-            next: selection.next,
-            lag: page.lag_from(selection.next),
-            bytes: page_bytes + selection.bytes + selection.outputs.len() * size_of::<Output>(),
-            outputs: selection.outputs,
-        };
-        Ok((outputs, selection.wait))
+        let open_for = selection.wait;
+        Ok((selection.into_outputs(&page), open_for))
     }
 
     fn move_cursor(&mut self, cursor: &mut Cursor<Checkpoint>, next: Offset) {

@@ -1,5 +1,6 @@
 //! Measures the backlogs of endpoints, and turns the state of routing on this node into health issues and gauges.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +21,16 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Updates the backlogs in the reports of these partitions.
 pub(crate) async fn measure(cluster: &dyn Cluster, partitions: &[Arc<PartitionProgress>]) {
-    let mut measurements = Vec::with_capacity(partitions.len());
+    // Most endpoints of a partition are at the same record.
+    let mut positions: BTreeMap<(PartitionId, u64), Vec<&PartitionProgress>> = BTreeMap::new();
     for progress in partitions {
-        measurements.push(measure_one(cluster, progress));
+        if let Some(next) = progress.report.lock().next {
+            positions.entry((progress.partition, next)).or_default().push(progress);
+        }
+    }
+    let mut measurements = Vec::with_capacity(positions.len());
+    for ((partition, next), endpoints) in positions {
+        measurements.push(measure_at(cluster, partition, Offset(next), endpoints));
     }
     let outcomes = tokio::time::timeout(MEASURE_TIMEOUT, join_all(measurements)).await.unwrap_or_default();
     if let Some(error) = outcomes.into_iter().find_map(Result::err) {
@@ -30,13 +38,18 @@ pub(crate) async fn measure(cluster: &dyn Cluster, partitions: &[Arc<PartitionPr
     }
 }
 
-async fn measure_one(cluster: &dyn Cluster, progress: &PartitionProgress) -> Result<(), HubError> {
-    let next = progress.report.lock().next;
-    let Some(next) = next else { return Ok(()) };
-    let lag = Lag::after(&*cluster.hub(), progress.partition, Offset(next)).await?;
-    let mut report = progress.report.lock();
-    report.backlog = lag.waiting;
-    report.oldest_ms = lag.oldest.map(|enqueued| progress.due_ms(enqueued.0));
+async fn measure_at(
+    cluster: &dyn Cluster,
+    partition: PartitionId,
+    next: Offset,
+    endpoints: Vec<&PartitionProgress>,
+) -> Result<(), HubError> {
+    let lag = Lag::after(&*cluster.hub(), partition, next).await?;
+    for progress in endpoints {
+        let mut report = progress.report.lock();
+        report.backlog = lag.waiting;
+        report.oldest_ms = lag.oldest.map(|enqueued| progress.due_ms(enqueued.0));
+    }
     Ok(())
 }
 

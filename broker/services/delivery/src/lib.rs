@@ -1,13 +1,14 @@
 //! Delivers routed messages to their endpoints.
 //!
 //! ```text
-//! log ──► follower ──► selection (routes, twins) ──► courier ──► destination
-//!            ▲                                          │            ▲
-//!        checkpoint                                   parked ──► scheduler
+//! log ──► shared reader ──► selection (routes, twins) ──► follower ──► courier ──► destination
+//!                                                            ▲            │            ▲
+//!                                                        checkpoint     parked ──► scheduler
 //! ```
 //!
 //! The log is the queue. The leader of each partition runs one follower for each endpoint, and that follower stores only a
-//! checkpoint. Each kind of endpoint is a module of `endpoints`, and implements a trait of `destination`.
+//! checkpoint. One reader serves all followers that are up to date, and a follower that is behind reads by itself.
+//! Each kind of endpoint is a module of `endpoints`, and implements a trait of `destination`.
 //!
 //! Invariants:
 //! 1. A checkpoint passes a record only after each of its outputs was delivered, parked or counted, or after retention deleted it.
@@ -55,6 +56,7 @@ mod route_versions;
 mod scheduler;
 mod service;
 mod shared_folder;
+mod shared_reader;
 mod source;
 mod sparkplug_births;
 #[cfg(test)]

@@ -14,11 +14,11 @@ use fleetline_types::{Offset, PartitionId};
 use parking_lot::Mutex;
 
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
+use crate::parked;
 use crate::parked::amount::parked_anywhere;
 use crate::parked::backlog;
 use crate::parked::needed_records::NeededRecords;
-use crate::progress::{Progress, Report};
-use crate::{health_issues, parked};
+use crate::progress::Progress;
 
 /// The owners of one kind that exist. The documents of any other owner of that kind are deleted.
 #[derive(Default)]
@@ -161,13 +161,7 @@ impl OwnerKind {
     /// The outboxes of the existing owners.
     pub(crate) fn outboxes(&self) -> Vec<Arc<Outbox>> {
         let names = (self.existing)().names;
-        self.outboxes.lock().retain(|name, outbox| {
-            let is_kept = names.contains(name) || Arc::strong_count(outbox) > 1;
-            if !is_kept {
-                health_issues::set_gauges(outbox.name(), &Report::default(), self.devices.now_ms());
-            }
-            is_kept
-        });
+        self.outboxes.lock().retain(|name, outbox| names.contains(name) || Arc::strong_count(outbox) > 1);
         names.iter().map(|name| self.outbox(name)).collect()
     }
 }

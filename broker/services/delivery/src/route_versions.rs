@@ -12,18 +12,18 @@
 //! Not here: the history of twins, which `fleetline_devices::twin_history` keeps.
 
 pub(crate) mod index;
+pub(crate) mod parsed;
 pub(crate) mod reader;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use fleetline_devices::{Condition, PutDocument, twin_history};
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::{HubError, ReadFrom};
 use fleetline_routes::Origin;
-use fleetline_routes::setting::{ROUTING, Routing};
+use fleetline_routes::setting::ROUTING;
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::health::Outages;
 use fleetline_runtime::leader::{leading_term, wait_for};
@@ -34,7 +34,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use self::index::{INDEX, INDEX_KEY, Index, PART_BYTES, PARTS, Version, routes_of};
+use self::index::{INDEX, INDEX_KEY, Index, PART_BYTES, PARTS, Version};
+use self::parsed::{ParsedRoutes, StoredRoutes};
 use crate::guarded_write::write_guarded;
 use crate::sparkplug_births::Births;
 
@@ -55,14 +56,17 @@ struct State {
     stored: Option<u64>,
     /// The first record that isn't sealed; `None` until the index was read.
     sealed: Option<Offset>,
+    /// The routes of the version that was last added or compared.
+    newest: Option<(Version, Arc<StoredRoutes>)>,
 }
 
 /// The versions of the routes in a partition that this node leads.
 pub(crate) struct History {
     cluster: Arc<dyn Cluster>,
     devices: Arc<dyn DeviceHub>,
-    partition: PartitionId,
-    origin: Origin,
+    parsed: Arc<ParsedRoutes>,
+    pub(crate) partition: PartitionId,
+    pub(crate) origin: Origin,
     pub(crate) term: Term,
     /// Only a topic partition has these.
     pub(crate) births: Option<Births>,
@@ -73,16 +77,10 @@ pub(crate) struct History {
     changes: watch::Sender<()>,
 }
 
-/// Tasks are restarted when their history is another instance.
-impl PartialEq for History {
-    fn eq(&self, other: &History) -> bool {
-        std::ptr::eq(self, other)
-    }
-}
-
 impl History {
     pub(crate) fn new(
         cluster: Arc<dyn Cluster>,
+        parsed: Arc<ParsedRoutes>,
         partition: PartitionId,
         origin: Origin,
         term: Term,
@@ -90,7 +88,18 @@ impl History {
     ) -> Arc<History> {
         let (devices, state, updating) = (cluster.devices(), Mutex::default(), tokio::sync::Mutex::new(()));
         let births = (origin == Origin::Topics).then(|| Births::new(cluster.clone(), partition, term));
-        Arc::new(History { cluster, devices, partition, origin, term, births, state, updating, changes })
+        Arc::new(History {
+            cluster,
+            devices,
+            parsed,
+            partition,
+            origin,
+            term,
+            births,
+            state,
+            updating,
+            changes,
+        })
     }
 
     /// The index as it was last read or written.
@@ -151,7 +160,7 @@ impl History {
 
     /// Brings the index up to date. If the setting is confirmed, seals the records before `end`, which the caller has already
     /// seen in the log, and returns `true`.
-    async fn confirm(&self, end: Offset) -> Result<bool, HubError> {
+    pub(crate) async fn confirm(&self, end: Offset) -> Result<bool, HubError> {
         let is_confirmed = self.devices.try_leased_settings().await.is_some();
         self.seal(is_confirmed.then_some(end)).await?;
         Ok(is_confirmed)
@@ -201,6 +210,7 @@ impl History {
         };
         let read = INDEX.get(&*self.devices, self.partition, INDEX_KEY).await.map_err(hub_error)?;
         self.state.lock().sealed = Some(sealed);
+        self.state.lock().newest = None;
         self.publish(read.value.unwrap_or_default(), read.version);
         Ok((self.index(), read.version))
     }
@@ -218,24 +228,23 @@ impl History {
     async fn update(&self, start: Option<Offset>) -> Result<(), HubError> {
         let _updating = self.updating.lock().await;
         let (index, stored) = self.load().await?;
-        let setting = self.cluster.setting(ROUTING.name);
+        let setting = self.parsed.setting(&*self.cluster)?;
         if setting.version <= index.setting && start.is_none() {
             return Ok(());
         }
         if setting.version < index.setting {
             return Err(HubError::Unavailable("the routes that the previous leader knew".to_owned()));
         }
-        let routing = decode(&setting.value)?;
-        let routes = routes_of(&routing, &self.origin);
-        let encoded = Bytes::from(serde_json::json!(routes).to_string());
+        let routes = self.parsed.current(&setting, &self.origin);
+        let encoded = &routes.stored.encoded;
         let last = index.versions.last().copied();
         let is_same = match last {
-            Some(last) => self.read(last).await?.is_some_and(|known| known == encoded),
+            Some(last) => self.read(last).await?.is_some_and(|known| Arc::ptr_eq(&known, &routes.stored)),
             None => false,
         };
         let number = last.map_or(1, |last| last.number + u64::from(!is_same));
         let mut next = Index::clone(&index);
-        next.list_readers(&routing, &self.origin, number);
+        next.list_readers(&setting.routing, &self.origin, number);
         let mut writes = Vec::new();
         if next.is_read() && !is_same {
             let from = self.state.lock().sealed.unwrap_or_default().0;
@@ -249,7 +258,7 @@ impl History {
             writes.push(PARTS.operation(&key, Condition::upsert(), None));
         }
         if self.origin == Origin::Devices {
-            next.watch_twins(&routes);
+            next.watch_twins(&routes.twin_paths);
         }
         if next.twin_paths != index.twin_paths {
             writes.push(twin_history::watch(&next.twin_paths));
@@ -257,6 +266,8 @@ impl History {
         let is_changed = next != *index;
         next.setting = setting.version;
         let stored = if is_changed { self.write(&next, stored, writes).await? } else { stored };
+        let newest = next.versions.last().filter(|newest| newest.number == number);
+        self.state.lock().newest = newest.map(|newest| (*newest, routes.stored.clone()));
         self.publish(next, stored);
         Ok(())
     }
@@ -274,18 +285,17 @@ impl History {
     }
 
     /// The stored routes of a version; `None` if it was deleted.
-    async fn read(&self, version: Version) -> Result<Option<Bytes>, HubError> {
+    async fn read(&self, version: Version) -> Result<Option<Arc<StoredRoutes>>, HubError> {
+        let newest = self.state.lock().newest.clone();
+        if let Some((_, routes)) = newest.filter(|(newest, _)| *newest == version) {
+            return Ok(Some(routes));
+        }
         let mut encoded = Vec::new();
         for key in version.keys() {
             let part = PARTS.get(&*self.devices, self.partition, &key).await.map_err(hub_error)?;
             let Some(part) = part.value else { return Ok(None) };
             encoded.extend_from_slice(&part);
         }
-        Ok(Some(encoded.into()))
+        Ok(Some(self.parsed.stored(encoded.into())))
     }
-}
-
-/// A setting that can't be parsed is an error, and not a setting without routes.
-fn decode(stored: &[u8]) -> Result<Routing, HubError> {
-    ROUTING.decode(stored).map_err(|error| HubError::Internal(format!("the setting routing: {error}")))
 }

@@ -12,8 +12,8 @@ use fleetline_hub::cluster::{Cluster, ServiceId};
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::http::mount::HttpMount;
 use fleetline_hub::memory_pool::{Account, Purpose};
-use fleetline_routes::Origin;
-use fleetline_routes::setting::ROUTING;
+use fleetline_routes::FALLBACK_ROUTE;
+use fleetline_routes::setting::{ROUTING, Route};
 use fleetline_runtime::health::{Description, Finding, Outages};
 use fleetline_runtime::leader::{leading_term, supervise_on, wait_for};
 use fleetline_runtime::readers::Readers;
@@ -35,7 +35,9 @@ use crate::owner_name::split_name;
 use crate::parked::needed_records::NeededRecords;
 use crate::progress::{Progress, Report};
 use crate::route_versions::History;
+use crate::route_versions::parsed::ParsedRoutes;
 use crate::shared_folder::SharedFolder;
+use crate::shared_reader::{BACKLOG_READS, SharedReader};
 use crate::{cleanup, endpoints, follower, health_issues, partitions};
 
 /// Asks a node for its report of each endpoint.
@@ -59,16 +61,18 @@ enum TaskKey {
     Follow(PartitionId, Arc<str>),
     Clean(PartitionId),
     Record(PartitionId),
+    Read(PartitionId),
 }
 
 /// A task is replaced when any of its values changes.
 #[derive(Clone, PartialEq)]
 enum Task {
     Prepare(Arc<ActiveEndpoint>),
-    Follow(Arc<ActiveEndpoint>, PartitionId, Origin, Term, Arc<History>),
-    Record(Arc<History>),
-    /// The last value rises whenever an endpoint or another owner is removed.
-    Clean(PartitionId, Term, u64),
+    Follow(Arc<ActiveEndpoint>, Arc<SharedReader>),
+    Record(Arc<SharedReader>),
+    Read(Arc<SharedReader>),
+    /// The last two values change whenever an endpoint or another owner is removed.
+    Clean(PartitionId, Term, Arc<[Arc<ActiveEndpoint>]>, u64),
 }
 
 /// Delivers the routed messages of the partitions that this node leads, and serves the REST API of routing.
@@ -83,7 +87,9 @@ pub struct Delivery {
     endpoints: Mutex<BTreeMap<String, Arc<ActiveEndpoint>>>,
     owner_kinds: Mutex<Vec<Arc<OwnerKind>>>,
     /// Those of the partitions that this node leads.
-    histories: Mutex<BTreeMap<PartitionId, Arc<History>>>,
+    shared_readers: Mutex<BTreeMap<PartitionId, Arc<SharedReader>>>,
+    backlog_reads: Arc<Semaphore>,
+    parsed_routes: Arc<ParsedRoutes>,
     /// Notified when a history lists other endpoints.
     history_changes: watch::Sender<()>,
     history_outages: Arc<Outages>,
@@ -114,7 +120,9 @@ impl Delivery {
             opener,
             endpoints: Mutex::default(),
             owner_kinds: Mutex::default(),
-            histories: Mutex::default(),
+            shared_readers: Mutex::default(),
+            backlog_reads: Arc::new(Semaphore::new(BACKLOG_READS)),
+            parsed_routes: Arc::default(),
             history_changes: watch::Sender::new(()),
             history_outages: Arc::new(Outages::new("route-history-failing", |partition, reason| {
                 let what = format!("the routes of partition {partition} can't be recorded: {reason}");
@@ -175,8 +183,11 @@ impl Delivery {
 
     /// Rises whenever an endpoint or another owner is removed. It is 0 if there has never been any.
     fn owners_version(&self) -> u64 {
-        let others: u64 = self.owner_kinds().iter().map(|owners| (owners.existing)().version).sum();
-        self.devices.settings().version(&ROUTING) + others
+        self.devices.settings().version(&ROUTING) + self.other_owners_version()
+    }
+
+    fn other_owners_version(&self) -> u64 {
+        self.owner_kinds().iter().map(|owners| (owners.existing)().version).sum()
     }
 
     /// The outboxes of the endpoints, followed by those of other owners.
@@ -198,13 +209,7 @@ impl Delivery {
         // The setting is read under the lock, so an older version never replaces a newer version.
         let settings = self.devices.settings();
         let routing = settings.get(&ROUTING);
-        endpoints.retain(|name, _| {
-            let exists = routing.endpoints.contains_key(name);
-            if !exists {
-                health_issues::set_gauges(name, &Report::default(), self.devices.now_ms());
-            }
-            exists
-        });
+        endpoints.retain(|name, _| routing.endpoints.contains_key(name));
         for (name, definition) in &routing.endpoints {
             let progress = match endpoints.get(name) {
                 Some(known) if known.is_defined_by(definition) => continue,
@@ -243,39 +248,41 @@ impl Delivery {
 
     fn wanted_tasks(&self) -> BTreeMap<TaskKey, Task> {
         let mut tasks = BTreeMap::new();
-        let version = self.owners_version();
-        if version == 0 {
+        if self.owners_version() == 0 {
             return tasks;
         }
         let settings = self.devices.settings();
-        let endpoints = self.active();
-        for endpoint in &endpoints {
+        let endpoints: Arc<[Arc<ActiveEndpoint>]> = self.active().into();
+        let others = self.other_owners_version();
+        for endpoint in endpoints.iter() {
             tasks.insert(TaskKey::Prepare(endpoint.name.clone()), Task::Prepare(endpoint.clone()));
         }
-        let mut histories = self.histories.lock();
-        let mut previous = std::mem::take(&mut *histories);
+        let mut readers = self.shared_readers.lock();
+        let mut previous = std::mem::take(&mut *readers);
         for (partition, origin) in partitions::all(&*self.cluster) {
             let Some(term) = leading_term(&*self.devices, partition) else { continue };
-            tasks.insert(TaskKey::Clean(partition), Task::Clean(partition, term, version));
+            tasks.insert(TaskKey::Clean(partition), Task::Clean(partition, term, endpoints.clone(), others));
             if settings.version(&ROUTING) == 0 {
                 continue;
             }
-            let history =
-                previous.remove(&partition).filter(|known| known.term == term).unwrap_or_else(|| {
-                    let changes = self.history_changes.clone();
-                    History::new(self.cluster.clone(), partition, origin.clone(), term, changes)
-                });
-            histories.insert(partition, history.clone());
-            tasks.insert(TaskKey::Record(partition), Task::Record(history.clone()));
-            let index = history.index();
-            for endpoint in &endpoints {
+            let known = previous.remove(&partition).filter(|known| known.history.term == term);
+            let shared = known.unwrap_or_else(|| {
+                let (parsed, changes) = (self.parsed_routes.clone(), self.history_changes.clone());
+                let history =
+                    History::new(self.cluster.clone(), parsed, partition, origin.clone(), term, changes);
+                SharedReader::new(self.cluster.clone(), history, self.backlog_reads.clone())
+            });
+            readers.insert(partition, shared.clone());
+            tasks.insert(TaskKey::Record(partition), Task::Record(shared.clone()));
+            tasks.insert(TaskKey::Read(partition), Task::Read(shared.clone()));
+            let index = shared.history.index();
+            for endpoint in endpoints.iter() {
                 let is_listed = index.listing(&endpoint.name, endpoint.generation).is_some();
                 if is_listed {
                     endpoint.mark_started();
                 }
                 if is_listed || partitions::is_followed(settings.get(&ROUTING), &endpoint.name, &origin) {
-                    let task =
-                        Task::Follow(endpoint.clone(), partition, origin.clone(), term, history.clone());
+                    let task = Task::Follow(endpoint.clone(), shared.clone());
                     tasks.insert(TaskKey::Follow(partition, endpoint.name.clone()), task);
                 }
             }
@@ -286,11 +293,10 @@ impl Delivery {
     fn start(&self, task: Task) -> BoxFuture<'static, ()> {
         match task {
             Task::Prepare(endpoint) => async move { endpoint.keep_prepared().await }.boxed(),
-            Task::Follow(endpoint, partition, origin, term, history) => {
-                let reader = endpoint.reader(origin, history);
-                follower::run(endpoint, partition, reader, term).boxed()
-            }
-            Task::Record(history) => {
+            Task::Follow(endpoint, shared) => follower::run(endpoint, shared),
+            Task::Read(shared) => async move { shared.run().await }.boxed(),
+            Task::Record(shared) => {
+                let history = shared.history.clone();
                 let (outages, birth_outages) = (self.history_outages.clone(), self.birth_outages.clone());
                 async move {
                     let births = async {
@@ -302,7 +308,7 @@ impl Delivery {
                 }
                 .boxed()
             }
-            Task::Clean(partition, term, _) => {
+            Task::Clean(partition, term, ..) => {
                 cleanup::run(self.cluster.clone(), self.owner_kinds(), partition, term).boxed()
             }
         }
@@ -350,6 +356,22 @@ impl Service for Delivery {
 
     fn readers(self: Arc<Self>) -> Vec<Arc<dyn Readers>> {
         vec![self]
+    }
+
+    fn is_series_obsolete(&self, labels: &BTreeMap<&str, &str>) -> bool {
+        let Some(&owner) = labels.get("endpoint") else { return false };
+        if let Some((kind, name)) = split_name(owner) {
+            let found = self.owner_kinds().into_iter().find(|owners| owners.kind == kind);
+            return found.is_some_and(|owners| !(owners.existing)().names.iter().any(|other| other == name));
+        }
+        let settings = self.devices.settings();
+        let routing = settings.get(&ROUTING);
+        let has_route = |name: &str| {
+            let is_own =
+                |route: &Route| route.name == name && route.endpoint_names.iter().any(|other| other == owner);
+            name == FALLBACK_ROUTE || routing.routes.iter().any(is_own)
+        };
+        !routing.endpoints.contains_key(owner) || labels.get("route").is_some_and(|name| !has_route(name))
     }
 
     fn health_issues(&self) -> Vec<Finding> {

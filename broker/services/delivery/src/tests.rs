@@ -17,6 +17,7 @@ mod owners;
 mod readers;
 mod recreation;
 mod scheduler_model;
+mod shared_reading;
 mod sparkplug;
 mod window_model;
 mod windows;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::Offsets;
 use fleetline_devices::twin_history;
+use fleetline_routes::Origin;
 use fleetline_routes::setting::{BUILT_IN, BuiltIn, Route, Routing, Source};
-use fleetline_routes::{Origin, twin_paths};
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -103,13 +103,19 @@ impl Index {
         let has_fallback = *origin == Origin::Devices
             && routing.built_in == BuiltIn::Routed
             && routing.fallback_route.is_enabled;
+        // The endpoints with an enabled route, and whether such a route reads the partition.
+        let mut with_routes: BTreeMap<&str, bool> = BTreeMap::new();
+        for route in routing.routes.iter().filter(|route| route.is_enabled) {
+            for name in &route.endpoint_names {
+                *with_routes.entry(name).or_default() |= reads(route, origin);
+            }
+        }
         let mut readers = BTreeMap::new();
         for (name, endpoint) in &routing.endpoints {
-            let is_own = |route: &&Route| route.is_enabled && route.endpoint_names.contains(name);
-            let own = || routing.routes.iter().filter(is_own);
-            let is_routed = own().any(|route| reads(route, origin)) || (has_fallback && name == BUILT_IN);
+            let own = with_routes.get(name.as_str());
+            let is_routed = own == Some(&true) || (has_fallback && name == BUILT_IN);
             // An endpoint with a start time waits for its first route.
-            let has_started = is_routed || endpoint.start_time.is_empty() || own().next().is_some();
+            let has_started = is_routed || endpoint.start_time.is_empty() || own.is_some();
             let new = Listing { generation: endpoint.generation, first: number, is_routed };
             let listing = match self.listing(name, endpoint.generation) {
                 Some(known) => Listing { is_routed: is_routed || known.is_routed, ..known },
@@ -150,8 +156,8 @@ impl Index {
     }
 
     /// Adds the twin paths of the newest routes. Earlier paths stay while there are earlier versions.
-    pub(super) fn watch_twins(&mut self, routes: &Routing) {
-        let mut paths = if self.is_read() { twin_paths(routes) } else { Vec::new() };
+    pub(super) fn watch_twins(&mut self, newest: &[Vec<String>]) {
+        let mut paths = if self.is_read() { newest.to_vec() } else { Vec::new() };
         if self.is_read() && self.versions.len() > 1 {
             paths.append(&mut self.twin_paths);
         }

@@ -4,7 +4,7 @@
 //! column name that makes the destination fail, without a replay.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
@@ -14,7 +14,8 @@ use fleetline_runtime::page::Page;
 use fleetline_types::Offset;
 use parking_lot::Mutex;
 
-use super::{History, decode};
+use super::History;
+use super::parsed::StoredRoutes;
 use crate::window_cache::Windows;
 
 /// The rules for consecutive records.
@@ -40,7 +41,10 @@ impl Span {
 pub(crate) struct Parsed {
     version: u64,
     setting: u64,
-    rules: Arc<Rules>,
+    /// An idle partition doesn't keep replaced rules in memory.
+    rules: Weak<Rules>,
+    /// The history keeps only its newest version, so a backlog keeps its version here.
+    _earlier: Option<Arc<StoredRoutes>>,
 }
 
 /// One generation of an endpoint in one partition.
@@ -76,31 +80,30 @@ impl Reader {
             return Err(HubError::Unavailable(format!("the routes of the endpoint {}", self.endpoint)));
         };
         let (version, until, is_exact) = (found.version.number, found.until, found.is_exact);
-        let setting = history.cluster.setting(ROUTING.name);
-        let is_wanted = |parsed: &&Parsed| parsed.version == version && parsed.setting == setting.version;
-        let known = self.parsed.lock().as_ref().filter(is_wanted).map(|parsed| parsed.rules.clone());
+        let setting = history.cluster.setting(ROUTING.name).version;
+        let is_wanted = |parsed: &&Parsed| parsed.version == version && parsed.setting == setting;
+        let known = self.parsed.lock().as_ref().filter(is_wanted).and_then(|parsed| parsed.rules.upgrade());
         if known.is_some() {
             return Ok(Span { rules: known, until, is_exact });
         }
         let Some(stored) = history.read(found.version).await? else {
             return Ok(Span { rules: None, until, is_exact: false });
         };
-        let mut routes = decode(&stored)?;
-        let current = decode(&setting.value)?;
-        if setting.version >= index.setting {
-            correct_selects(&mut routes, &current);
-        }
-        // A version has no endpoints, but the rules must know whether the endpoint's templates read the body.
-        routes.endpoints = current.endpoints;
-        let rules = Rules::new(&routes, &self.endpoint, &self.hub_name);
-        let rules = Arc::new(rules.map_err(|error| HubError::Internal(error.to_string()))?);
-        *self.parsed.lock() = Some(Parsed { version, setting: setting.version, rules: rules.clone() });
+        let setting = history.parsed.setting(&*history.cluster)?;
+        let rules =
+            stored.rules(&setting, setting.version >= index.setting, &self.endpoint, &self.hub_name)?;
+        *self.parsed.lock() = Some(Parsed {
+            version,
+            setting: setting.version,
+            rules: Arc::downgrade(&rules),
+            _earlier: (index.versions.last() != Some(&found.version)).then_some(stored),
+        });
         Ok(Span { rules: Some(rules), until, is_exact })
     }
 }
 
 /// Takes each `select` from the current route of that name, unless that route reads other data or serves other endpoints.
-fn correct_selects(stored: &mut Routing, current: &Routing) {
+pub(super) fn correct_selects(stored: &mut Routing, current: &Routing) {
     let recorded = twin_paths(stored);
     for route in &mut stored.routes {
         let Some(newer) = current.routes.iter().find(|newer| newer.name == route.name) else { continue };
