@@ -102,9 +102,8 @@ class DeviceLog:
     def follow(self) -> None:
         assert self.process.stdout
         for record in map(json.loads, self.process.stdout):
-            body = record.get("body")
-            if isinstance(body, dict) and "padding" in body:
-                self.places[body["number"]] = (record["partition"], record["offset"])
+            if '"padding"' in record.get("body", ""):
+                self.places[json.loads(record["body"])["number"]] = (record["partition"], record["offset"])
             else:
                 self.events[record["partition"]].append(record["offset"])
 
