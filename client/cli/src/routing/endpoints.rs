@@ -223,6 +223,12 @@ fn endpoint_table(endpoints: &Value) -> String {
     )
 }
 
+fn limit(endpoint: &Value) -> String {
+    let Some(open) = endpoint["requestLimit"].as_u64() else { return String::new() };
+    let rate = endpoint["rateLimit"].as_f64().map(|rate| format!(", {rate} per second"));
+    format!("{open} open request{}{}", if open == 1 { "" } else { "s" }, rate.unwrap_or_default())
+}
+
 fn details(endpoint: &Value) -> String {
     let of = |field: &str| cell(&endpoint[field]);
     let backlog = match endpoint["backlogAgeMs"].as_u64().filter(|_| endpoint["backlog"] != 0) {
@@ -246,6 +252,7 @@ fn details(endpoint: &Value) -> String {
         ("skipped", of("skipped")),
         ("dropped", of("dropped")),
         ("late", of("late")),
+        ("limit", limit(endpoint)),
     ]);
     let columns = [
         ("PARTITION", "partition"),
@@ -261,6 +268,15 @@ fn details(endpoint: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_limit_has_a_rate_only_while_the_destination_throttles() {
+        assert_eq!(limit(&json!({ "requestLimit": 1, "rateLimit": null })), "1 open request");
+        assert_eq!(
+            limit(&json!({ "requestLimit": 6, "rateLimit": 0.95 })),
+            "6 open requests, 0.95 per second"
+        );
+    }
 
     #[test]
     fn later_facts_do_not_move_the_first_lines() {

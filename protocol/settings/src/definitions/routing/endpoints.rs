@@ -24,7 +24,7 @@ pub struct Endpoint {
     /// The time of the first message that a new endpoint gets, or empty.
     #[serde(default)]
     pub start_time: String,
-    /// The most messages per second that each node delivers. 0 means no limit.
+    /// The most messages per second that the whole hub delivers. 0 means no limit.
     #[serde(default)]
     pub rate: u32,
     /// Whether an operator has paused the endpoint. It is stored only if it is set.
@@ -613,7 +613,7 @@ pub(super) const ENDPOINT: Schema = object![
     ),
     Property::new(
         "rate",
-        "The most messages per second that each node delivers. The default, 0, means no limit.",
+        "The most messages per second that the whole hub delivers. The default, 0, means no limit.",
         Schema::number(0..=10_000_000),
     ),
     Property::new(
