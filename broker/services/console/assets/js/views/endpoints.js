@@ -107,6 +107,8 @@ const summary = (found) => facts([
   ["Last delivery", date(Date.parse(found.lastSuccessTime))],
   ["Backlog", [count(found.backlog), found.backlog > 0 && `, the oldest from ${count(found.backlogAgeMs / 1000)} s ago`]],
   ["Waiting for a retry", count(found.retrying)],
+  found.requestLimit > 0 && ["Limit of open requests", count(found.requestLimit)],
+  found.rateLimit > 0 && ["Limit of requests per second", String(found.rateLimit)],
   ["Dead letters", deadLetterLink(found)],
   found.late > 0 && ["Too late for their window", count(found.late)],
   found.skipped > 0 && ["Skipped without values", count(found.skipped)],
