@@ -159,6 +159,7 @@ RELEASE = {
     "open calls at a restart": Feature(("cluster.rolling_restart.open_calls",), kept="workflows.cluster.failover"),
     "a restart behind HAProxy": Feature(("cluster.rolling_restart.haproxy",), kept="workflows.cluster.failover"),
     "outages of the hub's readers": Feature(("cluster.outage_campaign.*",), kept="cluster.routing.postgres.failover"),
+    "rate limits of webhooks": Feature(("cluster.routing.rate_limit.*",), kept="routing.webhook.signed"),
     "mail of workflows": Feature(("workflows.mail_burst",), kept="workflows.connectors.mail"),
     "backups through a bad link": Feature(("stored.*.bad_link",), kept="stored.*.backup"),
     "the console": Feature(
