@@ -249,7 +249,7 @@ class Campaign:
             # Without the readers' holds, retention would now delete this round.
             time.sleep(RETENTION_S)
             self.restart(node)
-        self.send(self.good, temperature=95)
+        self.send(self.good)
 
         print("the outage ends", flush=True)
         self.receivers.is_down = False
@@ -290,17 +290,17 @@ class Campaign:
         equal(given_up, set(), f"the good senders among the dead letters of {reader}")
         return undelivered - letters
 
-    def catch_up(self, temperature: int, is_last: bool) -> None:
+    def catch_up(self, is_last: bool) -> None:
         """Sends a reading of each sender, and waits until all readers have finished the newest readings."""
         known_losses, senders = stored_losses(), [self.bad, *self.good]
-        self.send(senders, temperature)
+        self.send(senders)
 
         def has_caught_up() -> bool:
             nonlocal known_losses, senders
             if (losses := stored_losses()) != known_losses:
                 # The loss may include the newest readings. Many bad readings would fill the budget of dead letters.
                 known_losses, senders = losses, senders if is_last else self.good
-                self.send(senders, temperature, padding=0)
+                self.send(senders, padding=0)
             waiting = {}
             for reader in READERS:
                 newest = {self.sender_of[number]: number for number in sorted(self.sent_to(reader))}
@@ -311,7 +311,7 @@ class Campaign:
             print(f"waiting for {waiting}, lost: {losses}", flush=True)
             if is_last and set().union(*waiting.values()) == {self.bad["deviceId"]}:
                 # A reader gives up a reading only while other readings succeed.
-                self.send(self.good, temperature, padding=0)
+                self.send(self.good, padding=0)
             return not waiting
 
         until("the readers catch up", has_caught_up, within_s=CATCH_UP_S, pause_max_s=5)
@@ -347,11 +347,11 @@ class Campaign:
         )
 
     def check(self) -> None:
-        self.catch_up(temperature=95, is_last=False)
+        self.catch_up(is_last=False)
         end = len(self.sender_of)
         self.raise_broker_limit()
         # A reader may have finished those readings ahead of its position, or before it has stored an earlier loss.
-        self.catch_up(temperature=95, is_last=True)
+        self.catch_up(is_last=True)
         until("the log is read", lambda: self.log.has_reached(self.acknowledged["devices"], self.sender_of))
 
         problems, losses = [], stored_losses()
@@ -363,6 +363,9 @@ class Campaign:
             if outdated := self.outdated(reader, end):
                 problems.append(f"{reader} hasn't delivered the newest readings of {outdated} last")
         assert not problems, "\n".join(problems)
+
+        # An alarm adds an event to the log. A stored loss counts such an event too, so the alarms come last.
+        self.send(self.good, temperature=95)
 
         def has_all_alarms() -> bool:
             alarms = sorted(alarm["deviceId"] for alarm in get("/hub/alarms?state=all&rule=hot")["alarms"])
