@@ -16,11 +16,10 @@ use fleetline_types::TimestampMs;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::call_limits::Outlet;
 use crate::destination::{Context, OwnFollower, Sink};
-use crate::failure::Failure;
-use crate::failure_budget;
+use crate::failure::{Failure, RETRY};
 use crate::outbox::Outbox;
+use crate::outlet::Outlet;
 use crate::pause;
 use crate::progress::Progress;
 use crate::route_versions::History;
@@ -298,7 +297,7 @@ impl ActiveEndpoint {
             Err(reason) => return self.progress.set_up(&Err(Failure::endpoint(reason))),
         };
         let mut wakeups = self.outbox.wakeups.subscribe();
-        let mut retry = failure_budget::RETRY;
+        let mut retry = RETRY;
         loop {
             let outcome = outlet.destination.prepare().await;
             self.progress.set_up(&outcome);
@@ -306,7 +305,7 @@ impl ActiveEndpoint {
             tokio::select! {
                 biased;
                 _ = wakeups.changed() => {}
-                () = sleep(failure_budget::pause(&mut retry, failure.retry_after())) => {}
+                () = sleep(failure.pause(&mut retry)) => {}
             }
         }
     }

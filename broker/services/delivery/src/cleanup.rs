@@ -17,7 +17,7 @@ use fleetline_runtime::{Codec, Table};
 use fleetline_types::{PartitionId, Term};
 
 use crate::documents::DOCUMENTS;
-use crate::failure_budget::RETRY;
+use crate::failure::RETRY;
 use crate::owner_kind::OwnerKind;
 use crate::owner_name::split_name;
 use crate::partitions::{GROUP_PREFIX, group_name};

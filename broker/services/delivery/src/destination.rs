@@ -127,8 +127,8 @@ pub struct Limits {
     /// How many batches of one partition are delivered at once. A key always uses the same lane. A destination that stores
     /// positions needs one lane.
     pub lanes: usize,
-    /// The most concurrent calls of [`Destination::deliver`] on one node. Parked messages have half as many more, and overdue
-    /// calls as many more.
+    /// The most concurrent calls of [`Destination::deliver`] to which the adaptive limit of one node grows. Retries of failing
+    /// senders can have as many more, and so can calls that hang.
     pub in_flight: usize,
     /// The pause after a delivery that has caught up with the log, which makes the next batch larger.
     pub linger: Duration,

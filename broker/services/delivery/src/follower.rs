@@ -344,7 +344,7 @@ impl Follower {
         self.store_progress(cursor).await?;
         let delivered = tokio::select! {
             biased;
-            delivered = self.courier.parking.slow_calls.finish(..) => delivered,
+            delivered = self.courier.scheduler.slow_calls.finish(..) => delivered,
             () = self.gate.resumed() => return Ok(()),
         };
         if !delivered.is_empty() {

@@ -86,6 +86,10 @@ pub(crate) fn set_gauges(endpoint: &str, report: &Report, now_ms: u64) {
     gauge!("fleetline_routing_backlog", "endpoint" => endpoint.to_owned()).set(backlog as f64);
     let dead_letters = report.sum(|partition| partition.dead_letters);
     gauge!("fleetline_routing_dead_letters", "endpoint" => endpoint.to_owned()).set(dead_letters as f64);
+    gauge!("fleetline_routing_limit_requests", "endpoint" => endpoint.to_owned())
+        .set(report.request_limit as f64);
+    gauge!("fleetline_routing_limit_rate", "endpoint" => endpoint.to_owned())
+        .set(report.rate_limit.unwrap_or(0.0));
 }
 
 /// Reports the budget of dead letters that is nearest to full.

@@ -1,9 +1,9 @@
 //! Delivers routed messages to their endpoints.
 //!
 //! ```text
-//! log ──► shared reader ──► selection (routes, twins) ──► follower ──► courier ──► destination
-//!                                                            ▲            │            ▲
-//!                                                        checkpoint     parked ──► scheduler
+//! log ──► shared reader ──► selection (routes, twins) ──► follower ──► courier ──► scheduler ──► destination
+//!                                                            ▲            │           ▲
+//!                                                        checkpoint     parked ───────┘
 //! ```
 //!
 //! The log is the queue. The leader of each partition runs one follower for each endpoint, and that follower stores only a
@@ -26,21 +26,20 @@
 
 mod active_endpoint;
 mod api;
-mod call_limits;
 mod cleanup;
 mod courier;
 mod destination;
 mod discards;
 mod documents;
-mod endpoint_backoff;
 mod endpoints;
 mod failure;
-mod failure_budget;
 mod follower;
 mod guarded_write;
 mod handover;
 mod health_issues;
+mod limit;
 mod outbox;
+mod outlet;
 mod owner;
 mod owner_kind;
 mod owner_name;
@@ -71,13 +70,14 @@ mod window_scan;
 pub mod owners {
     pub use fleetline_routes::{Message, Origin, Output};
 
-    pub use crate::call_limits::Outlet;
-    pub use crate::courier::{Courier, ParkedMessages, Turn, Wait};
+    pub use crate::courier::{Courier, Turn, Wait};
     pub use crate::destination::{Batch, Destination, Limits};
     pub use crate::failure::{Failure, Unfit};
     pub use crate::outbox::Outbox;
+    pub use crate::outlet::Outlet;
     pub use crate::owner::{Outputs, Owner, SendersBefore};
     pub use crate::owner_kind::{OwnerKind, OwnerNames};
+    pub use crate::parked::owner_access::ParkedMessages;
 }
 
 pub use destination::{DeliveryOptions, TopicPartitions};

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::Account;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
 
-use crate::call_limits::Outlet;
 use crate::destination::Destination;
 use crate::failure::Failure;
+use crate::outlet::Outlet;
 use crate::progress::Progress;
 
 /// The memory for the deliveries of all endpoints on one node.
@@ -26,12 +27,15 @@ pub struct Outbox {
     pub(crate) memory: Account,
     /// Ends the waits of couriers, because the owner has changed or an operator has acted.
     pub(crate) wakeups: watch::Sender<()>,
+    /// When a stopped partition has last had its turn. The partition whose turn is next holds the lock.
+    pub(crate) last_retry: Mutex<Instant>,
 }
 
 impl Outbox {
     pub(crate) fn new(cluster: Arc<dyn Cluster>, progress: Arc<Progress>, memory: &Account) -> Arc<Outbox> {
         // The counts outlast a replay, but the pauses don't.
-        progress.gate.reset();
+        progress.limit.reset();
+        progress.limit.attach(&cluster);
         let memory = memory.guaranteed_share(ENDPOINT_BYTES_MAX);
         Arc::new(Outbox {
             devices: cluster.devices(),
@@ -39,6 +43,7 @@ impl Outbox {
             progress,
             memory,
             wakeups: watch::Sender::new(()),
+            last_retry: Mutex::new(Instant::now()),
         })
     }
 
@@ -54,7 +59,7 @@ impl Outbox {
 
     /// Ends the pauses after earlier failures.
     pub fn retry_now(&self) {
-        self.progress.gate.reset();
+        self.progress.limit.reset();
         self.wakeups.send_replace(());
     }
 

@@ -11,7 +11,7 @@ use fleetline_hub::stream::HubError;
 use fleetline_routes::Output;
 use fleetline_types::Offset;
 
-use crate::call_limits::Outlet;
+use crate::outlet::Outlet;
 
 /// The outputs of consecutive records.
 #[derive(Default)]

@@ -10,17 +10,15 @@
 pub(crate) mod amount;
 pub(crate) mod backlog;
 mod index;
-mod letters;
 pub(crate) mod needed_records;
-mod owner_access;
-pub(crate) mod recent_senders;
+pub(crate) mod owner_access;
 pub(crate) mod resend;
 pub(crate) mod settlement;
-pub(crate) mod slow_calls;
 mod store;
 pub(crate) mod takeover;
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::Offsets;
@@ -33,8 +31,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::index::{Cursor, Queue};
 pub(crate) use self::store::{Change, Parking, Sorted, delete_all};
-use crate::failure::{Failure, printable};
-use crate::failure_budget::{self, RETRY};
+use crate::failure::{Failure, RETRY, printable};
 
 const CODEC: Codec<Parked> = Codec::json();
 /// The key is `<owner>/<offset>-<index>`, with leading zeros.
@@ -51,6 +48,11 @@ const FORMER_TYPE_DEFECT: &str = "the column \"";
 /// The device ID, topic or partition key. The outputs of one sender keep their order.
 pub(crate) fn sender_of(output: &Output) -> Cow<'_, str> {
     String::from_utf8_lossy(output.message.key())
+}
+
+/// The hash of a sender's name. It is the same in every process, so simulations can be repeated.
+pub(crate) fn sender_hash(sender: &[u8]) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(sender)
 }
 
 /// The stored form of a parked message.
@@ -136,9 +138,15 @@ impl Parked {
         }
     }
 
-    fn held(output: &Output, now_ms: u64) -> Parked {
+    /// A message in its sender's queue. It may have failed already.
+    fn held(output: &Output, failure: Option<Failure>, now_ms: u64) -> Parked {
         let reason = "a message of this sender has failed".to_owned();
-        Parked { reason, next_attempt_ms: Some(now_ms), is_held: true, ..Parked::new(output, now_ms) }
+        let mut parked =
+            Parked { reason, next_attempt_ms: Some(now_ms), is_held: true, ..Parked::new(output, now_ms) };
+        if let Some(failure) = failure {
+            parked.retry(&failure, now_ms);
+        }
+        parked
     }
 
     /// An output with a defect has that defect as its reason.
@@ -146,11 +154,6 @@ impl Parked {
         let mut parked = Parked::new(output, now_ms);
         parked.give_up(output.defect.as_deref().unwrap_or(reason), now_ms);
         parked
-    }
-
-    /// This document with the output that it lacks.
-    pub(crate) fn with_output(&self, output: Output) -> Parked {
-        Parked { output: Some(output), ..self.clone() }
     }
 
     /// The outputs to send. `rebuilt` has the outputs that the owner makes of the record now. They are preferred, so that a
@@ -197,8 +200,7 @@ impl Parked {
     /// Records a failed attempt, and schedules the next attempt.
     pub(crate) fn retry(&mut self, failure: &Failure, now_ms: u64) {
         let mut retry = RETRY;
-        let pauses = (0..=self.retries.min(GROWING_RETRIES))
-            .map(|_| failure_budget::pause(&mut retry, failure.retry_after()));
+        let pauses = (0..=self.retries.min(GROWING_RETRIES)).map(|_| failure.pause(&mut retry));
         self.next_attempt_ms = Some(now_ms + pauses.max().unwrap_or_default().as_millis() as u64);
         self.fail(&failure.reason(), now_ms);
         self.retries += 1;
@@ -275,7 +277,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_to_a_minute() {
-        let mut parked = Parked::held(&output(0, "d", "{}"), 0);
+        let mut parked = Parked::held(&output(0, "d", "{}"), None, 0);
         parked.retry(&Failure::endpoint("500"), 0);
         assert_eq!(parked.next_attempt_ms, Some(250));
         (1..100).for_each(|_| parked.retry(&Failure::endpoint("500"), 0));

@@ -17,8 +17,8 @@ use metrics::{Counter, Histogram, counter, histogram};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::endpoint_backoff::Gate;
 use crate::failure::{Failure, printable};
+use crate::limit::Limit;
 use crate::route_matching::Selection;
 
 /// An endpoint that has failed for this long is unhealthy.
@@ -118,6 +118,9 @@ pub(crate) struct Report {
     pub(crate) skipped: u64,
     /// Messages that a bridge couldn't import.
     pub(crate) dropped: u64,
+    /// The adaptive limit: the open calls, and the calls per second if the destination throttles.
+    pub(crate) request_limit: u64,
+    pub(crate) rate_limit: Option<f64>,
     pub(crate) last_success_ms: Option<u64>,
     /// The time and the reason.
     pub(crate) last_error: Option<(u64, String)>,
@@ -138,6 +141,8 @@ impl Report {
         self.late += other.late;
         self.skipped += other.skipped;
         self.dropped += other.dropped;
+        self.request_limit += other.request_limit;
+        self.rate_limit = self.rate_limit.into_iter().chain(other.rate_limit).reduce(|a, b| a + b);
         self.last_success_ms = self.last_success_ms.max(other.last_success_ms);
         self.last_error = self.last_error.take().max(other.last_error);
         self.setup = self.setup.take().or(other.setup);
@@ -216,8 +221,7 @@ pub(crate) struct Progress {
     partitions: Mutex<Vec<Weak<PartitionProgress>>>,
     /// Its parts are the partitions and the setup.
     pub(crate) outages: Outages,
-    /// Limits the calls that follow failures.
-    pub(crate) gate: Gate,
+    pub(crate) limit: Arc<Limit>,
     /// When the destination last accepted a delivery or a rehearsal.
     accepted_ms: AtomicU64,
     delivered: Counter,
@@ -244,7 +248,7 @@ impl Progress {
             route_counters: Mutex::default(),
             partitions: Mutex::default(),
             outages: outages.until_success(),
-            gate: Gate::new(),
+            limit: Limit::new(name),
             accepted_ms: AtomicU64::new(0),
             delivered: counter!("fleetline_routing_delivered_total", "endpoint" => name.to_owned()),
             delivered_bytes: counter!("fleetline_routing_delivered_bytes_total", "endpoint" => name.to_owned()),
@@ -285,6 +289,7 @@ impl Progress {
 
     pub(crate) fn report(&self) -> Report {
         let mut report = self.totals.lock().clone();
+        (report.request_limit, report.rate_limit) = self.limit.current();
         for progress in self.partitions() {
             report.partitions.insert(progress.partition.0, progress.report.lock().clone());
         }

@@ -13,7 +13,7 @@ use fleetline_types::{Offset, PartitionId, Term};
 use tokio::time::sleep;
 
 use crate::active_endpoint::{ActiveEndpoint, Target};
-use crate::call_limits::Outlet;
+use crate::outlet::Outlet;
 use crate::owner::{Outputs, Owner};
 use crate::partitions::group_name;
 use crate::records::messages_of;

@@ -29,6 +29,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::active_endpoint::{ActiveEndpoint, Opener};
 use crate::api::ResourceManager;
 use crate::destination::{Context, DeliveryOptions};
+use crate::limit::{Ask, PACE};
 use crate::outbox::{NODE_BYTES_MAX, Outbox};
 use crate::owner_kind::OwnerKind;
 use crate::owner_name::split_name;
@@ -149,6 +150,9 @@ impl Delivery {
                 Ok(())
             })
             .on(SKIP, |delivery: Arc<Delivery>, _, name: String| async move { delivery.skip(&name) })
+            .on(PACE, |delivery: Arc<Delivery>, _, (name, ask): (String, Ask)| async move {
+                Ok(delivery.outbox(&name)?.progress.limit.pace(&ask))
+            })
             .serve(&*delivery.cluster);
         delivery
     }

@@ -77,7 +77,7 @@ impl Source {
                 Some(defect) => Err(Unfit::Refused(defect.clone())),
                 None => inspect(output),
             });
-            self.parking.store(&sorted.aside, &sorted.verdicts).await?;
+            self.parking.store(&mut sorted).await?;
             deliverable.append(&mut sorted.deliver);
             let Some(first) = sorted.blocked.first() else { return Ok(deliverable) };
             let (sender, position) = (sender_of(first).into_owned(), Position::before(first));

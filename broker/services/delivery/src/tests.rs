@@ -66,8 +66,13 @@ impl Mock {
 
     /// From now on, a batch fails like this if one of its bodies contains `part`.
     fn fail_on(&self, part: &'static str, failure: Failure) {
+        self.fail_with(part, move || failure.clone());
+    }
+
+    /// Like [`Mock::fail_on`], for a failure that depends on the time of the call.
+    fn fail_with(&self, part: &'static str, failure: impl Fn() -> Failure + Send + Sync + 'static) {
         *self.verdict.lock() =
-            Arc::new(move |body: &str| if body.contains(part) { Err(failure.clone()) } else { Ok(()) });
+            Arc::new(move |body: &str| if body.contains(part) { Err(failure()) } else { Ok(()) });
     }
 
     fn accept_all(&self) {

@@ -184,6 +184,8 @@ fn summary(
         "backlogAgeMs": age_ms(now_ms, report.oldest_ms()),
         "retrying": report.sum(|partition| partition.retrying),
         "deadLetters": report.sum(|partition| partition.dead_letters),
+        "requestLimit": report.request_limit,
+        "rateLimit": report.rate_limit.map(|rate| (rate * 100.0).round() / 100.0),
         "lastError": error,
         "lastErrorTime": time(error_ms),
         "lastSuccessTime": time(report.last_success_ms),

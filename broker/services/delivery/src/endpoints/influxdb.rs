@@ -25,7 +25,6 @@ use http::{HeaderValue, Request, Response};
 
 use self::line::{LineFormat, Lines, MEMORY_DIVISOR};
 use crate::destination::{Batch, Context, Destination, Failure, Limits, Unfit};
-use crate::failure::retry_after;
 use crate::records::SMALL_BODY_BYTES_MAX;
 
 const REQUESTS_MAX: usize = 8;
@@ -133,5 +132,5 @@ fn outcome(response: &Response<Bytes>) -> Result<(), Failure> {
     if matches!(status.as_u16(), 400 | 413 | 422) {
         return Err(Failure::refused(reason));
     }
-    Err(Failure::Endpoint { reason, retry_after: retry_after(response) })
+    Err(Failure::of_response(reason, response))
 }

@@ -29,9 +29,8 @@ use self::events::{Encoder, data_version};
 use self::handshake::Handshake;
 use self::sender::{GridHeaders, Post, Sender};
 use crate::destination::{Batch, Context, Destination, Failure, Limits, Unfit};
-use crate::failure::retry_after;
 
-/// The most requests that one node has in flight.
+/// The most requests to which the limit of one node grows.
 const REQUESTS_MAX: usize = 32;
 /// The most concurrent requests for one partition if events are batched. With more, the batches would be small.
 const BATCH_LANES: usize = 4;
@@ -160,7 +159,6 @@ fn outcome(response: &Response<Bytes>) -> Result<(), Failure> {
         return Ok(());
     }
     let reason = format!("the webhook answered {}", response.status());
-    let retry_after = retry_after(response);
     Err(match response.status().as_u16() {
         400 | 413 | 422 => {
             let quoted = &response.body()[..response.body().len().min(QUOTED_BYTES_MAX)];
@@ -169,7 +167,9 @@ fn outcome(response: &Response<Bytes>) -> Result<(), Failure> {
         }
         410 => Failure::Gone(reason),
         300..=399 => Failure::endpoint(format!("{reason}, and redirects are not followed")),
-        status @ 500..=599 if status != 503 && retry_after.is_none() => Failure::Suspect(reason),
-        _ => Failure::Endpoint { reason, retry_after },
+        status => match Failure::of_response(reason, response) {
+            Failure::Endpoint { reason } if (500..600).contains(&status) => Failure::Suspect(reason),
+            failure => failure,
+        },
     })
 }

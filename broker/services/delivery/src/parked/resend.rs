@@ -19,7 +19,7 @@ use fleetline_types::{Feature, PartitionId};
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
-use super::store::{BULK_DOCUMENTS, take_bulk};
+use super::store::{BULK_DOCUMENTS, first_bulk};
 use super::{Outline, PARKED, Parked, ParkedId, decode, key_prefix};
 
 /// The key is `<owner>/latest`. From feature level 6 on.
@@ -190,10 +190,10 @@ impl StoredLetters<'_> {
             }
             written.push((id, is_counted));
         }
-        let bulk = take_bulk(&mut writes);
-        written.truncate(bulk.len());
-        if let Some((id, _)) = written.last().filter(|_| !writes.is_empty()) {
-            last = *id;
+        let bulk = first_bulk(writes);
+        if bulk.len() < written.len() {
+            written.truncate(bulk.len());
+            last = written[bulk.len() - 1].0;
         }
         if let Some(share) = &mut share {
             let counted = written.iter().filter(|(_, is_counted)| *is_counted).count() as u64;

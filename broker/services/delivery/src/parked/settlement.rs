@@ -4,6 +4,7 @@
 //! output that it skips, and after a failover that can be an output that this replay has made a dead letter.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use fleetline_hub::stream::HubError;
@@ -22,12 +23,12 @@ impl Parking {
     /// Adds those of these outputs to `replayed` whose delivery can settle a dead letter.
     pub(crate) fn find_replayed(&self, outputs: &[Output], replayed: &mut Replayed) {
         let index = self.index.lock();
-        if !index.letters.any_precedes_replay() {
+        if index.before_replay == 0 {
             return;
         }
         for output in outputs {
             let id = self.id(Position::before(output));
-            if index.letters.before_replay(id).next().is_some() {
+            if index.letters_before_replay(id).next().is_some() {
                 replayed.0.entry(id.offset).or_default().push((output.route.clone(), output.scope));
             }
         }
@@ -64,8 +65,14 @@ impl Parking {
 
     /// The next unchecked letter that its window has left out, if the replay has passed its record.
     pub(super) fn next_left_out(&self) -> Option<ParkedId> {
-        let last = *self.last_checked.lock();
-        self.index.lock().letters.left_out_after(last).filter(|id| id.offset < self.passed())
+        let start = self.last_checked.lock().map_or(Bound::Unbounded, Bound::Excluded);
+        self.index
+            .lock()
+            .left_out
+            .range((start, Bound::Unbounded))
+            .next()
+            .copied()
+            .filter(|id| id.offset < self.passed())
     }
 
     /// Deletes the next letter if its window no longer leaves it out. A result is an output of its group's first message, so it is
@@ -93,7 +100,7 @@ impl Parking {
         let mut deletions = Vec::new();
         for (offset, outputs) in &replayed.0 {
             let record = self.id(Position::at(*offset));
-            let ids: Vec<ParkedId> = self.index.lock().letters.before_replay(record).collect();
+            let ids: Vec<ParkedId> = self.index.lock().letters_before_replay(record).collect();
             for id in ids {
                 let Versioned { version, value: Some(letter) } = self.get(id).await? else { continue };
                 if !letter.is_held

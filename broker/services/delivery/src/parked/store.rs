@@ -7,7 +7,6 @@
 //! 4. From the first claim on, each insertion needs the version that the previous one gave the claim's document. An insertion
 //!    that has timed out therefore can't take effect after a later insertion.
 
-use std::collections::BTreeSet;
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,11 +27,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock};
 
 use super::backlog::BACKLOGS;
-use super::index::{Cursor, Index, Slot, State};
-use super::letters::budget;
-use super::recent_senders::RecentSenders;
+use super::index::{Cursor, Index};
 use super::settlement::Replayed;
-use super::slow_calls::SlowCalls;
 use super::{CLAIMS, CODEC, Outline, PARKED, Parked, ParkedId, decode, key_prefix, sender_of};
 use crate::failure::{Failure, Unfit};
 use crate::owner_name::reader_id;
@@ -43,34 +39,17 @@ pub(super) const BULK_DOCUMENTS: usize = 200;
 const BULK_BYTES: usize = 1 << 20;
 /// A new document leaves this much room for a longer reason.
 const SPARE_BYTES: usize = 4 << 10;
-
-/// The handling of an output that isn't sent with those of other senders.
-pub(crate) enum Verdict {
-    /// It waits in its sender's queue. It may have failed already.
-    Wait(Option<Failure>),
-    /// It waits in the log, as a part of its sender's backlog.
-    Defer,
-    /// It becomes a dead letter with this reason.
-    Dead(String),
-    Skip,
-}
-
-impl From<Unfit> for Verdict {
-    fn from(unfit: Unfit) -> Verdict {
-        match unfit {
-            Unfit::Empty => Verdict::Skip,
-            Unfit::Refused(reason) => Verdict::Dead(reason),
-        }
-    }
-}
+/// The budget is this fraction of the partition's retention size, up to a limit, because each new leader reads all letters.
+const RETENTION_DIVISOR: u64 = 10;
+const BUDGET_MAX: u64 = 256 << 20;
 
 /// The outputs of one step. Each list is in the order of the log.
 #[derive(Default)]
 pub(crate) struct Sorted {
     pub(crate) deliver: Vec<Output>,
-    /// The outputs for [`Parking::store`], and the verdict on each.
+    /// The outputs that are finished when [`Parking::store`] has written these documents and the backlogs.
     pub(crate) aside: Vec<Output>,
-    pub(crate) verdicts: Vec<Verdict>,
+    documents: Vec<Parked>,
     /// The first output without room, and all later outputs.
     pub(crate) blocked: Vec<Output>,
 }
@@ -99,21 +78,17 @@ pub(crate) struct Parking {
     pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) progress: Arc<PartitionProgress>,
     pub(crate) index: Mutex<Index>,
-    pub(crate) slow_calls: SlowCalls,
     /// Pauses the calls before a planned stop or leader transfer.
     pub(crate) calls: CallGate,
-    pub(crate) recent_senders: RecentSenders,
     /// Signals the scheduler that a message may have become due.
     pub(crate) changed: Notify,
     /// Signals the follower that there may be room again.
     pub(crate) room: Notify,
-    /// Signals the scheduler that letters may be settled, or may be missing from the queues.
+    /// Signals the scheduler that letters may be settled or completed.
     pub(crate) chores: Notify,
     pub(super) replayed: Mutex<Replayed>,
     /// The last letter that [`Parking::settle_left_out`] has checked.
     pub(super) last_checked: Mutex<Option<ParkedId>>,
-    /// Whether a document without its output has been read or written.
-    pub(crate) lacks_outputs: AtomicBool,
     was_full: AtomicBool,
     /// Keeps the writes of backlogs in order.
     saving: tokio::sync::Mutex<()>,
@@ -134,8 +109,7 @@ impl Parking {
         generation: u64,
         calls: CallGate,
     ) -> Arc<Parking> {
-        let mut index = Index::default();
-        index.budget = budget(&*cluster, progress.partition);
+        let index = Index::new(generation, budget(&*cluster, progress.partition));
         Arc::new(Parking {
             calls,
             devices: cluster.devices(),
@@ -146,12 +120,9 @@ impl Parking {
             chores: Notify::new(),
             replayed: Mutex::default(),
             last_checked: Mutex::default(),
-            lacks_outputs: AtomicBool::new(false),
             was_full: AtomicBool::new(false),
             changed: Notify::new(),
             room: Notify::new(),
-            slow_calls: SlowCalls::default(),
-            recent_senders: RecentSenders::new(),
             saving: tokio::sync::Mutex::new(()),
             claim: tokio::sync::Mutex::default(),
             writers: RwLock::new(()),
@@ -168,21 +139,6 @@ impl Parking {
         ParkedId { partition: self.progress.partition, offset: position.offset, index: position.index }
     }
 
-    /// The senders with the deletion of a retained message in a backlog or in a document.
-    pub(crate) async fn senders_with_deletions(&self) -> Result<BTreeSet<String>, HubError> {
-        // Backlogs are read first, because a message enters its queue before it leaves its backlog.
-        let mut senders = self.index.lock().backlogs.senders_with_deletions();
-        let mut scan = PARKED.scan(&*self.devices, self.progress.partition, &key_prefix(self.name()));
-        while let Some(page) = scan.next_page().await.map_err(hub_error)? {
-            for entry in page {
-                if entry.value.output.as_ref().is_some_and(is_deletion) {
-                    senders.insert(entry.value.key);
-                }
-            }
-        }
-        Ok(senders)
-    }
-
     /// Reads the documents. An earlier leader may have written them, or an operator on another node.
     pub(crate) async fn load(&self) -> Result<(), HubError> {
         let partition = self.progress.partition;
@@ -196,61 +152,28 @@ impl Parking {
                 .map_err(hub_error)?;
             self.index.lock().backlogs.load(stored.into_iter().map(|entry| entry.value));
         }
-        self.read_documents(None).await?;
-        self.index.lock().prune();
-        self.update_budget();
-        self.publish();
-        self.room.notify_one();
-        self.chores.notify_one();
-        Ok(())
-    }
-
-    /// Reads all documents into the index, or those from `from` on until the queues of resent messages are full.
-    async fn read_documents(&self, from: Option<ParkedId>) -> Result<(), HubError> {
-        let partition = self.progress.partition;
         let mut scan = PARKED.raw().scan(&*self.devices, partition, &key_prefix(self.name()));
-        if let Some(from) = from {
-            scan = scan.starting_at(&from.key(self.name()));
-        }
-        let mut start = from.map_or(Bound::Unbounded, Bound::Included);
+        let mut start = Bound::Unbounded;
         loop {
             let _alone = self.writers.write().await;
-            let Some(page) = scan.next_page().await.map_err(hub_error)? else {
-                self.index.lock().set_range((start, Bound::Unbounded), Vec::new());
-                return Ok(());
-            };
-            let mut slots = Vec::with_capacity(page.len());
+            let page = scan.next_page().await.map_err(hub_error)?;
+            let mut index = self.index.lock();
+            let Some(page) = page else { break index.remove_range((start, Bound::Unbounded)) };
             for entry in page {
                 let Some(id) = ParkedId::of_key(partition, &entry.key) else { continue };
                 let parked: Outline = decode(&entry.key, &entry.value)?;
-                slots.push((id, self.slot(&parked, entry.value.len())));
+                index.remove_range((start, Bound::Included(id)));
+                index.insert(id, &parked, entry.value.len(), true);
+                start = Bound::Excluded(id);
             }
-            let Some(last) = slots.last().map(|(id, _)| *id) else { continue };
-            let mut index = self.index.lock();
-            index.set_range((start, Bound::Included(last)), slots);
-            if from.is_some() && index.has_unqueued() {
-                index.note_unqueued(last);
-                return Ok(());
-            }
-            start = Bound::Excluded(last);
         }
-    }
-
-    /// Puts further resent messages into the queues, if those have room.
-    pub(crate) async fn refill_queues(&self) -> Result<(), HubError> {
-        let Some(from) = self.index.lock().take_unqueued() else { return Ok(()) };
-        let outcome = self.read_documents(Some(from)).await;
-        if outcome.is_err() {
-            self.index.lock().note_unqueued(from);
-        }
+        self.maintain();
         self.publish();
-        outcome
+        Ok(())
     }
 
-    /// Forgets the overdue calls that no message waits for, and follows a change of the retention size.
+    /// Forgets the senders that needn't wait apart any more, and follows a change of the retention size.
     pub(crate) fn maintain(&self) {
-        let next = self.progress.report.lock().next.unwrap_or(0);
-        self.slow_calls.prune(|offset, sender| offset >= next || self.index.lock().has_any(sender));
         self.index.lock().prune();
         self.update_budget();
         self.report();
@@ -269,37 +192,17 @@ impl Parking {
         }
     }
 
-    fn slot<O>(&self, parked: &Parked<O>, bytes: usize) -> Slot {
-        self.lacks_outputs.fetch_or(parked.output.is_none(), Ordering::Relaxed);
-        Slot::stored(parked, bytes, self.generation)
-    }
-
-    /// The write of a document, and its entry in the index.
-    fn write(&self, id: ParkedId, condition: Condition, parked: &mut Parked) -> (PutDocument, Slot) {
-        parked.generation = Some(self.generation).filter(|generation| *generation != 0);
-        let write = PARKED.operation(&id.key(self.name()), condition, Some(parked));
-        let slot = self.slot(parked, write.value.len());
-        (write, slot)
-    }
-
     /// The size up to which a document gets its output.
     fn document_bytes_max(&self) -> usize {
         let is_whole = self.devices.supports(Feature::WholeDeadLetters);
         (if is_whole { UNDELIVERED_BYTES_MAX } else { DOCUMENT_BYTES_MAX }) - SPARE_BYTES
     }
 
-    /// Whether a document isn't too large.
-    pub(crate) fn fits(&self, parked: &Parked) -> bool {
-        CODEC.encode(parked).len() <= self.document_bytes_max()
-    }
-
-    fn write_new(&self, id: ParkedId, mut parked: Parked) -> (PutDocument, Slot) {
-        let whole = self.write(id, Condition::upsert(), &mut parked);
-        if whole.0.value.len() <= self.document_bytes_max() {
-            return whole;
-        }
-        parked.output = None;
-        self.write(id, Condition::upsert(), &mut parked)
+    /// The document with the output that it lacks, if there is exactly one output and it fits.
+    pub(crate) fn completed(&self, parked: &Parked, outputs: &[Output]) -> Option<Parked> {
+        let (None, [output]) = (&parked.output, outputs) else { return None };
+        let whole = Parked { output: Some(output.clone()), ..parked.clone() };
+        (CODEC.encode(&whole).len() <= self.document_bytes_max()).then_some(whole)
     }
 
     /// Stores the loss of records that the owner hasn't read. Its position may pass them only afterwards.
@@ -369,6 +272,7 @@ impl Parking {
     /// Makes [`Parking::sort`] take a sender's outputs out, from this output on. `cause` is the failure of that output.
     pub(crate) fn hold(&self, sender: &str, from: Position, cause: Option<Failure>) {
         self.index.lock().hold(sender, self.id(from), cause);
+        self.changed.notify_one();
     }
 
     /// Whether an output must wait apart from those of other senders.
@@ -383,115 +287,88 @@ impl Parking {
         inspect: impl Fn(&Output) -> Result<(), Unfit>,
     ) -> Sorted {
         let mut index = self.index.lock();
-        let verdict_on = |index: &Index, output: &Output| match inspect(output) {
-            Err(unfit) => Some(Verdict::from(unfit)),
-            Ok(()) if index.is_empty() => None,
-            Ok(()) => index
-                .holds(&sender_of(output), self.id(Position::before(output)))
-                .then_some(Verdict::Wait(None)),
+        let is_held = |index: &Index, output: &Output| {
+            !index.is_empty() && index.holds(&sender_of(output), self.id(Position::before(output)))
         };
         let mut sorted = Sorted { deliver: outputs, ..Sorted::default() };
-        let Some(first) = sorted.deliver.iter().position(|output| verdict_on(&index, output).is_some())
-        else {
-            return sorted;
-        };
+        let first =
+            sorted.deliver.iter().position(|output| inspect(output).is_err() || is_held(&index, output));
+        let Some(first) = first else { return sorted };
+        index.budget = budget(&*self.cluster, self.progress.partition);
         let mut rest = sorted.deliver.split_off(first).into_iter();
         for output in rest.by_ref() {
-            let Some(verdict) = verdict_on(&index, &output) else {
+            let unfit = inspect(&output).err();
+            if unfit.is_none() && !is_held(&index, &output) {
                 sorted.deliver.push(output);
-                continue;
-            };
-            let Some(verdict) = self.place(&mut index, &output, verdict) else {
+            } else if self.place(&mut index, &output, unfit, &mut sorted.documents) {
+                sorted.aside.push(output);
+            } else {
                 sorted.blocked.push(output);
                 break;
-            };
-            sorted.aside.push(output);
-            sorted.verdicts.push(verdict);
+            }
         }
         sorted.blocked.extend(rest);
         sorted
     }
 
-    /// Like [`Parking::reserve`], for an output that can be read from the log again. It waits there, unless its sender needs copies.
-    /// A dead letter without room waits there too, once its sender is held.
-    fn place(&self, index: &mut Index, output: &Output, verdict: Verdict) -> Option<Verdict> {
-        let (sender, id) = (sender_of(output), self.id(Position::before(output)));
-        if !index.backlogs.covers(&sender, id) {
-            if !matches!(verdict, Verdict::Wait(_)) {
-                let reserved = self.reserve(index, output, verdict);
-                if reserved.is_some() || !index.holds(&sender, id) {
-                    return reserved;
-                }
-            } else if index.needs_copies(&sender) || index.contains(id) || index.backlogs.is_full() {
-                let verdict = Verdict::Wait(index.take_cause(&sender, id));
-                if let Some(reserved) = self.reserve(index, output, verdict) {
-                    return Some(reserved);
-                }
+    /// Gives an output a document, or a place in its sender's backlog. Returns false if neither has room.
+    ///
+    /// The output of a held sender waits in the log, unless that sender needs copies. A dead letter without room waits there too,
+    /// once its sender is held.
+    fn place(
+        &self,
+        index: &mut Index,
+        output: &Output,
+        unfit: Option<Unfit>,
+        documents: &mut Vec<Parked>,
+    ) -> bool {
+        let (sender, id, now_ms) =
+            (sender_of(output), self.id(Position::before(output)), self.devices.now_ms());
+        let document = match unfit {
+            _ if index.backlogs.covers(&sender, id) => None,
+            Some(Unfit::Empty) => {
+                self.progress.endpoint.skipped();
+                return true;
             }
+            Some(Unfit::Refused(reason)) => Some(Parked::dead(output, &reason, now_ms)),
+            None if index.needs_copies(&sender) || index.contains(id) || index.backlogs.is_full() => {
+                Some(Parked::held(output, index.take_cause(&sender, id), now_ms))
+            }
+            None => None,
+        };
+        if let Some(document) = document.filter(|document| index.reserve(id, document)) {
+            documents.push(document);
+            return true;
         }
-        let is_added = index.defer(&sender, id);
-        if is_deletion(output) {
+        let is_deferred = index.holds(&sender, id) && index.defer(&sender, id);
+        if is_deferred && is_deletion(output) {
             index.backlogs.note_deletion(&sender, id.offset);
         }
-        is_added.then_some(Verdict::Defer)
+        is_deferred
     }
 
-    /// Applies the budget to a verdict. `None` if the output has no room.
-    fn reserve(&self, index: &mut Index, output: &Output, verdict: Verdict) -> Option<Verdict> {
-        let (sender, id) = (sender_of(output), self.id(Position::before(output)));
-        let (state, has_room) = match verdict {
-            Verdict::Wait(_) => (State::Held, index.has_room_for_held(&sender)),
-            Verdict::Dead(_) => (State::Dead, index.has_room_for_dead()),
-            Verdict::Defer | Verdict::Skip => return Some(verdict),
-        };
-        if !has_room && !index.contains(id) {
-            return None;
+    /// Stores what [`Parking::sort`] has taken out. After an error, all of that must be sorted again.
+    pub(crate) async fn store(&self, sorted: &mut Sorted) -> Result<(), HubError> {
+        if sorted.aside.is_empty() {
+            return Ok(());
         }
-        index.set(id, Some(Slot::reserved(&sender, output, state, self.devices.now_ms())));
-        Some(verdict)
+        self.add(std::mem::take(&mut sorted.documents)).await?;
+        self.save_backlogs().await
     }
 
     /// Makes an output a dead letter. Returns false if it has no room, and must stay in the log.
     pub(crate) async fn park(&self, output: &Output, reason: &str) -> Result<bool, HubError> {
-        let reserved = self.reserve(&mut self.index.lock(), output, Verdict::Dead(reason.to_owned()));
-        let Some(verdict) = reserved else { return Ok(false) };
-        self.store(std::slice::from_ref(output), &[verdict]).await.map(|()| true)
+        self.update_budget();
+        let letter = Parked::dead(output, reason, self.devices.now_ms());
+        if !self.index.lock().reserve(self.id(Position::before(output)), &letter) {
+            return Ok(false);
+        }
+        self.add(vec![letter]).await.map(|()| true)
     }
 
     /// Makes outputs dead letters, even beyond the budget.
     pub(crate) async fn park_all(&self, outputs: &[Output], reason: &str) -> Result<(), HubError> {
-        let verdicts: Vec<Verdict> = outputs.iter().map(|_| Verdict::Dead(reason.to_owned())).collect();
-        self.store(outputs, &verdicts).await
-    }
-
-    /// Whether the budget has room for a dead letter, or each of these outputs has a document already.
-    pub(crate) fn has_room_for(&self, outputs: &[Output]) -> bool {
-        self.update_budget();
-        let index = self.index.lock();
-        index.has_room_for_dead()
-            || outputs.iter().all(|output| index.contains(self.id(Position::before(output))))
-    }
-
-    /// Parks an output that is retried while its sender's later messages go on. It counts like a dead letter. Returns false if
-    /// it has no room.
-    pub(crate) async fn set_aside(&self, output: &Output, failure: &Failure) -> Result<bool, HubError> {
-        if !self.index.lock().has_room_for_dead() {
-            return Ok(false);
-        }
-        let (id, now_ms) = (self.id(Position::before(output)), self.devices.now_ms());
-        let mut parked = Parked::new(output, now_ms);
-        parked.retry(failure, now_ms);
-        let (write, slot) = self.write_new(id, parked);
-        self.insert(vec![write], vec![(id, slot)]).await?;
-        self.progress.endpoint.held();
-        self.progress.endpoint.resend_failed(failure);
-        Ok(true)
-    }
-
-    /// Whether an output is waiting, or is a dead letter.
-    pub(crate) fn has_stored(&self, output: &Output) -> bool {
-        let (index, id) = (self.index.lock(), self.id(Position::before(output)));
-        index.has_stored(id) || index.backlogs.covers(&sender_of(output), id)
+        self.enqueue(outputs, |_| Err(Unfit::Refused(reason.to_owned()))).await
     }
 
     /// Puts outputs into their senders' queues, unless `inspect` rejects them. No log has them, so they are stored even beyond
@@ -501,55 +378,15 @@ impl Parking {
         outputs: &[Output],
         inspect: impl Fn(&Output) -> Result<(), Unfit>,
     ) -> Result<(), HubError> {
-        let verdict = |output: &Output| inspect(output).map_or_else(Verdict::from, |()| Verdict::Wait(None));
-        let verdicts: Vec<Verdict> = outputs.iter().map(verdict).collect();
-        self.store(outputs, &verdicts).await
-    }
-
-    /// Stores and counts outputs, as their verdicts say. After an error, all of them must be sorted again.
-    pub(crate) async fn store(&self, outputs: &[Output], verdicts: &[Verdict]) -> Result<(), HubError> {
-        let endpoint = &self.progress.endpoint;
-        let (mut slots, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for (output, verdict) in outputs.iter().zip(verdicts) {
-            let id = self.id(Position::before(output));
-            let parked = match verdict {
-                Verdict::Wait(failure) => {
-                    let mut parked = Parked::held(output, self.devices.now_ms());
-                    if let Some(failure) = failure {
-                        parked.retry(failure, parked.parked_ms);
-                    }
-                    parked
-                }
-                Verdict::Dead(_) if mutant("a refused message isn't parked") => continue,
-                Verdict::Dead(reason) => Parked::dead(output, reason, self.devices.now_ms()),
-                Verdict::Defer | Verdict::Skip => continue,
-            };
-            let (write, slot) = self.write_new(id, parked);
-            if !has_room_in_bulk(writes.len(), bytes + write.value.len()) {
-                self.insert(std::mem::take(&mut writes), std::mem::take(&mut slots)).await?;
-                bytes = 0;
-            }
-            bytes += write.value.len();
-            writes.push(write);
-            slots.push((id, slot));
-        }
-        if !writes.is_empty() {
-            self.insert(writes, slots).await?;
-        }
-        if verdicts.iter().any(|verdict| matches!(verdict, Verdict::Defer)) {
-            self.save_backlogs().await?;
-        }
-        for (output, verdict) in outputs.iter().zip(verdicts) {
-            match verdict {
-                Verdict::Wait(_) => endpoint.held(),
-                Verdict::Defer => {}
-                Verdict::Dead(reason) => {
-                    endpoint.parked(&self.id(Position::before(output)).to_string(), reason)
-                }
-                Verdict::Skip => endpoint.skipped(),
+        let (mut documents, now_ms) = (Vec::new(), self.devices.now_ms());
+        for output in outputs {
+            match inspect(output) {
+                Ok(()) => documents.push(Parked::held(output, None, now_ms)),
+                Err(Unfit::Refused(reason)) => documents.push(Parked::dead(output, &reason, now_ms)),
+                Err(Unfit::Empty) => self.progress.endpoint.skipped(),
             }
         }
-        Ok(())
+        self.add(documents).await
     }
 
     /// Copies the first outputs of a cursor into its sender's queue, as far as that has room, and returns their number. That is at
@@ -560,15 +397,22 @@ impl Parking {
         mut failure: Option<Failure>,
     ) -> Result<usize, HubError> {
         self.claim_own_term().await?;
-        let mut verdicts = Vec::new();
+        let mut copies = Vec::new();
         for output in outputs {
-            let verdict = self.reserve(&mut self.index.lock(), output, Verdict::Wait(None));
-            if verdict.is_none() && !verdicts.is_empty() {
+            let copy = Parked::held(output, failure.take(), self.devices.now_ms());
+            if !self.index.lock().reserve(self.id(Position::before(output)), &copy) && !copies.is_empty() {
                 break;
             }
-            verdicts.push(Verdict::Wait(failure.take()));
+            copies.push(copy);
         }
-        self.store(outputs, &verdicts).await.map(|()| verdicts.len())
+        let count = copies.len();
+        self.add(copies).await.map(|()| count)
+    }
+
+    /// Whether an output is waiting, or is a dead letter.
+    pub(crate) fn has_stored(&self, output: &Output) -> bool {
+        let (index, id) = (self.index.lock(), self.id(Position::before(output)));
+        index.has_stored(id) || index.backlogs.covers(&sender_of(output), id)
     }
 
     /// Moves a cursor past `messages` records that are delivered or parked. [`Parking::save_backlogs`] stores that. It fails, and
@@ -597,10 +441,11 @@ impl Parking {
         log_start: Offset,
         lost: u64,
     ) -> Result<(), HubError> {
-        if lost == 0 || !self.index.lock().is_still_stalled(cursor) {
+        let (reader, partition) = (reader_id(self.name()), self.progress.partition);
+        let has_moved = self.index.lock().backlogs.start_of(&cursor.sender, partition) != Some(cursor.start);
+        if lost == 0 || has_moved || !self.index.lock().is_stalled(&cursor.sender) {
             return Ok(());
         }
-        let (reader, partition) = (reader_id(self.name()), self.progress.partition);
         losses::record_of_sender(&*self.cluster, &reader, partition, &cursor.sender, log_start, lost).await?;
         self.index.lock().backlogs.forget_lost(&cursor.sender, lost);
         self.report();
@@ -613,41 +458,90 @@ impl Parking {
         let unsaved = self.index.lock().backlogs.unsaved();
         let mut rest = &unsaved[..];
         while !rest.is_empty() {
-            let (mut writes, mut bytes) = (Vec::new(), 0);
-            for backlog in rest.iter().take(BULK_DOCUMENTS) {
+            let writes = first_bulk(rest.iter().map(|backlog| {
                 let key = format!("{}/{}", self.name(), guid_of(&[backlog.sender.as_str()]));
-                let write =
-                    BACKLOGS.operation(&key, Condition::upsert(), (!backlog.is_empty()).then_some(backlog));
-                bytes += write.value.len();
-                writes.push(write);
-                if bytes >= BULK_BYTES {
-                    break;
-                }
-            }
+                BACKLOGS.operation(&key, Condition::upsert(), (!backlog.is_empty()).then_some(backlog))
+            }));
             let (written, later) = rest.split_at(writes.len());
             self.claim_own_term().await?;
-            self.insert(writes, Vec::new()).await?;
-            for backlog in written {
-                self.index.lock().backlogs.saved(backlog);
-            }
-            self.room.notify_one();
+            self.write(writes, &[], true).await?;
+            written.iter().for_each(|backlog| self.index.lock().backlogs.saved(backlog));
+            self.publish();
             rest = later;
         }
         Ok(())
     }
 
-    async fn insert(&self, writes: Vec<PutDocument>, slots: Vec<(ParkedId, Slot)>) -> Result<(), HubError> {
-        let mut claim = Some(self.claim.lock().await).filter(|claim| claim.term != 0);
+    /// Writes new documents, and counts them.
+    async fn add(&self, mut documents: Vec<Parked>) -> Result<(), HubError> {
+        documents.retain(|parked| parked.is_held || !mutant("a refused message isn't parked"));
+        let new = |parked: Parked| {
+            let id = self.id(Position { index: parked.index, ..Position::at(parked.offset.unwrap_or(0)) });
+            Change { id, version: 0, parked: Some(parked) }
+        };
+        let mut changes: Vec<Change> = documents.into_iter().map(new).collect();
+        self.apply(&mut changes, true).await?;
+        for change in changes {
+            match change.parked.filter(|parked| !parked.is_held) {
+                Some(letter) => self.progress.endpoint.parked(&change.id.to_string(), &letter.reason),
+                None => self.progress.endpoint.held(),
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies changes. A document that somebody else has changed stays as it is. Returns whether all changes were applied.
+    pub(crate) async fn change(&self, mut changes: Vec<Change>) -> Result<bool, HubError> {
+        self.apply(&mut changes, false).await
+    }
+
+    async fn apply(&self, mut changes: &mut [Change], are_new: bool) -> Result<bool, HubError> {
+        let mut is_complete = true;
+        while !changes.is_empty() {
+            let writes = first_bulk(changes.iter_mut().map(|change| self.encode(change, are_new)));
+            let (written, later) = std::mem::take(&mut changes).split_at_mut(writes.len());
+            is_complete &= self.write(writes, written, are_new).await?;
+            self.publish();
+            changes = later;
+        }
+        Ok(is_complete)
+    }
+
+    /// A new document that is too large loses its output.
+    fn encode(&self, change: &mut Change, is_new: bool) -> PutDocument {
+        let key = change.id.key(self.name());
+        let condition = || if is_new { Condition::upsert() } else { Condition::tag(change.version) };
+        let Some(parked) = &mut change.parked else { return PARKED.operation(&key, condition(), None) };
+        parked.generation = Some(self.generation).filter(|generation| *generation != 0);
+        let whole = PARKED.operation(&key, condition(), Some(parked));
+        if !is_new || whole.value.len() <= self.document_bytes_max() {
+            return whole;
+        }
+        parked.output = None;
+        PARKED.operation(&key, condition(), Some(parked))
+    }
+
+    /// Makes one log entry, and puts the results of its `changes` into the index. Returns whether all writes were applied.
+    /// An insertion is guarded by the claim, if there is any, and fails unless it is complete.
+    async fn write(
+        &self,
+        writes: Vec<PutDocument>,
+        changes: &[Change],
+        is_insertion: bool,
+    ) -> Result<bool, HubError> {
+        let sizes: Vec<usize> = writes.iter().map(|write| write.value.len()).collect();
+        let mut claim =
+            if is_insertion { Some(self.claim.lock().await).filter(|claim| claim.term != 0) } else { None };
         let op = match &mut claim {
             None => bulk(writes),
-            Some(claim) => {
-                let guard = self.guard(claim).await?;
-                Op::GuardedBulk(GuardedBulk::new(guard, writes.into_iter().map(Op::PutDocument)))
-            }
+            Some(claim) => Op::GuardedBulk(GuardedBulk::new(
+                self.guard(claim).await?,
+                writes.into_iter().map(Op::PutDocument),
+            )),
         };
         let _shared = self.writers.read().await;
         let outcome = self.devices.change(self.progress.partition, op).await;
-        if matches!(outcome, Err(AskError::Refused(_))) {
+        if is_insertion && matches!(outcome, Err(AskError::Refused(_))) {
             // The next claim finds out whether there is a later leader.
             self.claimed.store(0, Ordering::Relaxed);
         }
@@ -655,13 +549,19 @@ impl Parking {
         if let Some(claim) = &mut claim {
             claim.version = replies.first().map(|reply| reply.number);
         }
-        if let Some(refusal) = replies.into_iter().find_map(|reply| reply.error) {
-            return Err(HubError::Invalid(refusal.text));
+        let refusal = replies.iter().find_map(|reply| reply.error.as_ref());
+        if let Some(refusal) = refusal.filter(|_| is_insertion) {
+            return Err(HubError::Invalid(refusal.text.clone()));
         }
-        slots.into_iter().for_each(|(id, slot)| self.index.lock().set(id, Some(slot)));
-        self.update_budget();
-        self.publish();
-        Ok(())
+        let mut index = self.index.lock();
+        for (at, Change { id, parked, .. }) in changes.iter().enumerate() {
+            match parked {
+                _ if !is_insertion && replies.get(at).is_none_or(|reply| reply.error.is_some()) => {}
+                Some(parked) => index.insert(*id, parked, sizes[at], true),
+                None => index.remove(*id),
+            }
+        }
+        Ok(refusal.is_none())
     }
 
     /// The guard of the next insertion. The version is unknown until that insertion is answered.
@@ -687,64 +587,37 @@ impl Parking {
         let Versioned { version, value: stored } =
             PARKED.raw().get(&*self.devices, id.partition, &key).await.map_err(hub_error)?;
         let value: Option<Parked> = stored.as_ref().map(|stored| decode(&key, stored)).transpose()?;
-        let slot = value.as_ref().zip(stored).map(|(parked, stored)| self.slot(parked, stored.len()));
-        self.index.lock().set(id, slot);
+        match value.as_ref().zip(stored) {
+            Some((parked, stored)) => self.index.lock().insert(id, parked, stored.len(), true),
+            None => self.index.lock().remove(id),
+        }
         self.report();
         Ok(Versioned { version, value })
     }
 
-    /// Applies changes. A document that somebody else has changed stays as it is. Returns whether all
-    /// changes were applied.
-    pub(crate) async fn change(&self, changes: Vec<Change>) -> Result<bool, HubError> {
-        let (mut writes, mut slots) = (Vec::new(), Vec::new());
-        for Change { id, version, parked } in changes {
-            let (write, slot) = match parked {
-                Some(mut parked) => {
-                    let (write, slot) = self.write(id, Condition::tag(version), &mut parked);
-                    (write, Some(slot))
-                }
-                None => (PARKED.operation(&id.key(self.name()), Condition::tag(version), None), None),
-            };
-            writes.push(write);
-            slots.push((id, slot));
-        }
-        let (mut slots, mut is_complete) = (slots.into_iter(), true);
-        while !writes.is_empty() {
-            let op = bulk(take_bulk(&mut writes));
-            let _shared = self.writers.read().await;
-            let replies = self.devices.change(self.progress.partition, op).await.map_err(hub_error)?.replies;
-            for (reply, (id, slot)) in replies.iter().zip(slots.by_ref()) {
-                match reply.error {
-                    None => self.index.lock().set(id, slot),
-                    Some(_) => is_complete = false,
-                }
-            }
-            self.update_budget();
-            self.publish();
-            self.room.notify_one();
-            self.chores.notify_one();
-        }
-        Ok(is_complete)
-    }
-
+    /// Tells everybody that documents have changed.
     fn publish(&self) {
+        self.update_budget();
         self.report();
-        self.changed.notify_one();
+        [&self.changed, &self.room, &self.chores].into_iter().for_each(Notify::notify_one);
     }
 
     /// Puts the counts of the index into the partition's report.
     fn report(&self) {
-        let ((retrying, dead_letters, held_since_ms), bytes, budget) = {
-            let index = self.index.lock();
-            (index.counts(), index.used_bytes(), index.budget)
-        };
+        let index = self.index.lock();
         let mut report = self.progress.report.lock();
-        report.retrying = retrying as u64;
-        report.dead_letters = dead_letters as u64;
-        report.dead_letter_bytes = bytes;
-        report.dead_letter_budget = budget;
-        report.held_since_ms = held_since_ms;
+        (report.retrying, report.dead_letters, report.held_since_ms) = index.counts();
+        (report.dead_letter_bytes, report.dead_letter_budget) = (index.used_bytes(), index.budget);
     }
+}
+
+/// The bytes of dead letters and copied messages that one owner can have in a partition.
+fn budget(cluster: &dyn Cluster, partition: PartitionId) -> u64 {
+    let settings = cluster.devices().settings();
+    let stream = settings.streams().iter().find(|stream| stream.partition_ids().any(|id| id == partition));
+    let own_bytes = stream.and_then(|stream| stream.retention.bytes);
+    let bytes = own_bytes.or_else(|| cluster.hub().metadata().retention.map(|(_, bytes)| bytes));
+    bytes.map_or(BUDGET_MAX, |bytes| (bytes / RETENTION_DIVISOR).clamp(1, BUDGET_MAX))
 }
 
 /// Deletes the parked messages of the owners whose names start with `prefix`, as long as the current settings say `is_gone`.
@@ -775,27 +648,19 @@ pub(crate) async fn delete_all(
 }
 
 /// Whether an output deletes the retained message of its topic.
-fn is_deletion(output: &Output) -> bool {
+pub(super) fn is_deletion(output: &Output) -> bool {
     let message = &output.message;
     matches!(message.origin, Origin::Topics) && is_retained(&message.record) && message.record.body.is_empty()
 }
 
-/// Whether a log entry with this many writes can take one more, with which it has this many bytes.
-fn has_room_in_bulk(writes: usize, bytes: usize) -> bool {
-    writes == 0 || (writes < BULK_DOCUMENTS && bytes <= BULK_BYTES)
-}
-
-/// Removes the writes of one log entry from the start of a list.
-pub(super) fn take_bulk(writes: &mut Vec<PutDocument>) -> Vec<PutDocument> {
+/// The first writes, as far as they fit into one log entry.
+pub(super) fn first_bulk(writes: impl IntoIterator<Item = PutDocument>) -> Vec<PutDocument> {
     let (mut count, mut bytes) = (0, 0);
-    for write in writes.iter() {
-        bytes += write.value.len();
-        if !has_room_in_bulk(count, bytes) {
-            break;
-        }
-        count += 1;
-    }
-    writes.drain(..count).collect()
+    let fits = |write: &PutDocument| {
+        (count, bytes) = (count + 1, bytes + write.value.len());
+        count == 1 || bytes <= BULK_BYTES
+    };
+    writes.into_iter().take(BULK_DOCUMENTS).take_while(fits).collect()
 }
 
 fn bulk(writes: Vec<PutDocument>) -> Op {

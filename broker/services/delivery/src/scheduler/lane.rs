@@ -6,7 +6,7 @@ use std::sync::Arc;
 use fleetline_routes::Output;
 
 use crate::failure::Failure;
-use crate::parked::recent_senders::sender_hash;
+use crate::parked::sender_hash;
 
 /// Outputs that are sent in order.
 pub(crate) struct Lane {
@@ -29,12 +29,12 @@ impl Lane {
 
     /// Spreads outputs over at most `count` lanes by their senders. The first output is in the first lane.
     pub(crate) fn spread(outputs: Vec<Output>, count: usize) -> Vec<Lane> {
-        if count <= 1 {
+        if count <= 1 && !outputs.is_empty() {
             return vec![Lane::new(outputs)];
         }
-        let mut lanes: Vec<Vec<Output>> = std::iter::repeat_with(Vec::new).take(count).collect();
+        let mut lanes: Vec<Vec<Output>> = std::iter::repeat_with(Vec::new).take(count.max(1)).collect();
         for output in outputs {
-            lanes[(sender_hash(&output) % count as u64) as usize].push(output);
+            lanes[(sender_hash(output.message.key()) % count as u64) as usize].push(output);
         }
         lanes.retain(|lane| !lane.is_empty());
         lanes.sort_by_key(|lane| lane[0].message.offset);

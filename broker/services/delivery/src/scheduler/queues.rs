@@ -7,12 +7,12 @@ use fleetline_types::Offset;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
-use super::dispatch::{Dispatch, Source};
+use super::dispatch::{Dispatch, OVERTAKERS_MAX, SUSPECT_FAILURES, Source, overtakers};
 use super::lane::Lane;
-use super::lookahead::{OVERTAKERS_MAX, SUSPECT_FAILURES};
 use super::{Scheduler, pause_after};
-use crate::call_limits::Outlet;
 use crate::failure::Failure;
+use crate::limit::Attempt;
+use crate::outlet::Outlet;
 use crate::parked::{Change, Parked, ParkedId, Queue};
 
 /// A job takes the documents of one batch, within these weights.
@@ -46,13 +46,10 @@ impl Item {
 }
 
 impl Scheduler {
-    /// Sends the first messages of a queue.
+    /// Sends the first messages of a queue. A retry has its token already.
     pub(super) async fn serve_queue(&self, queue: Queue) -> Queue {
-        let gate = &self.parking.progress.endpoint.gate;
-        if queue.is_retry() {
-            gate.retry_token().await;
-        } else if gate.is_failing() {
-            gate.token().await;
+        if !queue.has_failed && self.parking.progress.endpoint.limit.is_failing() {
+            self.token(Some(queue.parked_ms)).await;
         }
         let _open = self.parking.calls.open().await;
         if let Some(outlet) = self.owner.outlet() {
@@ -63,22 +60,23 @@ impl Scheduler {
 
     async fn send_queue(&self, queue: &Queue, outlet: &Outlet) -> Result<(), HubError> {
         let _shared = self.sending.read().await;
-        let batch_outputs = outlet.limits.batch_outputs;
-        let weight = if queue.is_held { batch_outputs.clamp(WEIGHT_MIN, WEIGHT_MAX) } else { WEIGHT_MIN };
+        let is_held = queue.held_sender.is_some();
+        let weight =
+            if is_held { outlet.limits.batch_outputs.clamp(WEIGHT_MIN, WEIGHT_MAX) } else { WEIGHT_MIN };
         let ids = self.parking.index.lock().first_of(queue, self.passed(outlet), weight);
-        if let (true, Some(last)) = (queue.is_held, ids.last()) {
+        if let (true, Some(last)) = (is_held, ids.last()) {
             self.save_checkpoint(outlet, last.offset + 1).await?;
         }
-        let items = self.load(ids, queue.is_held).await?;
-        let source = if queue.is_held { Source::Waiting } else { Source::Resent };
-        let dispatch =
-            Dispatch { is_retry: queue.is_retry(), ..Dispatch::new(outlet, &self.parking, source) };
+        let items = self.load(&ids, is_held).await?;
+        let mut dispatch =
+            Dispatch::new(self, outlet, if is_held { Source::Waiting } else { Source::Resent });
         let mut changes = Vec::new();
         // Resent messages have no position in the destination, so a failed batch of them could arrive twice.
-        let share_lane = |a: &Item, b: &Item| queue.is_held && a.defect().is_none() && b.defect().is_none();
+        let share_lane = |a: &Item, b: &Item| is_held && a.defect().is_none() && b.defect().is_none();
         let groups: Vec<&[Item]> = items.chunk_by(share_lane).collect();
         for group in groups {
-            let goes_on = self.send_items(&dispatch, group, &mut changes).await?;
+            dispatch.attempt = if group[0].parked.retries > 0 { Attempt::Retry } else { Attempt::First };
+            let goes_on = self.send_items(&dispatch, queue, group, &mut changes).await?;
             if !goes_on || Instant::now() >= dispatch.deadline {
                 break;
             }
@@ -90,6 +88,7 @@ impl Scheduler {
     async fn send_items(
         &self,
         dispatch: &Dispatch<'_>,
+        queue: &Queue,
         items: &[Item],
         changes: &mut Vec<Change>,
     ) -> Result<bool, HubError> {
@@ -98,7 +97,7 @@ impl Scheduler {
         loop {
             let outcome = match items[done].defect() {
                 Some(defect) => Err(defect),
-                None => dispatch.send(&mut lane).await.map_err(|stop| stop.failure),
+                None => dispatch.send(&mut lane).await.map_err(|failed| failed.failure),
             };
             let reached = if items.len() > 1 {
                 lane.finished
@@ -107,7 +106,7 @@ impl Scheduler {
             };
             changes.extend(items[done..reached].iter().map(Item::deletion));
             let Err(failure) = outcome else { return Ok(reached == items.len()) };
-            self.overtake(dispatch, &items[reached], &failure).await?;
+            self.overtake(dispatch.outlet, queue, &items[reached], &failure).await?;
             let change = self.failed(&items[reached], &failure);
             let is_waiting = change.parked.as_ref().is_some_and(|parked| parked.next_attempt_ms.is_some());
             changes.push(change);
@@ -121,56 +120,57 @@ impl Scheduler {
         }
     }
 
-    /// Tries the later messages of a queue, if its first message keeps causing server errors. A success lets
-    /// [`Scheduler::failed`] set that message aside.
+    /// Tries later messages of a queue, if its first message keeps causing server errors. A success lets [`Scheduler::failed`] set
+    /// that message aside.
     async fn overtake(
         &self,
-        dispatch: &Dispatch<'_>,
+        outlet: &Outlet,
+        queue: &Queue,
         failed: &Item,
         failure: &Failure,
     ) -> Result<(), HubError> {
-        let (parking, outlet, sender) = (&*self.parking, dispatch.outlet, failed.parked.key.as_str());
-        if !failed.parked.is_held
-            || !failure.is_suspect()
-            || failed.parked.retries + 1 < SUSPECT_FAILURES
-            || parking.index.lock().is_overtaken(sender, failed.id)
-        {
+        let (index, sender, failures) =
+            (&self.parking.index, failed.parked.key.as_str(), failed.parked.retries + 1);
+        let is_suspect = failed.parked.is_held && failure.is_suspect() && failures >= SUSPECT_FAILURES;
+        if !is_suspect || index.lock().is_overtaken(sender, failed.id) {
             return Ok(());
         }
-        let rehearses = outlet.limits.stores_positions;
-        let source = if rehearses { Source::Ahead } else { Source::Waiting };
-        let ids = parking.index.lock().overtakers(sender, failed.id, OVERTAKERS_MAX);
-        for item in self.load(ids, true).await? {
-            if let Some(output) = item.outputs.first().filter(|output| outlet.inspect(output).is_ok()) {
-                if !parking.progress.endpoint.gate.try_token() {
-                    break;
-                }
-                let trial = Dispatch { is_retry: true, ..Dispatch::new(outlet, parking, source) };
-                match trial.send_one(output).await {
-                    Ok(()) if rehearses => break,
-                    Ok(()) => {
-                        parking.index.lock().tried(sender, item.id, true);
-                        return parking.change(vec![item.deletion()]).await.map(drop);
-                    }
-                    Err(Failure::Refused { .. } | Failure::Suspect(_)) => {}
-                    Err(_) => break,
-                }
+        let ids: Vec<ParkedId> =
+            index.lock().ready(queue, u64::MAX).filter(|id| *id > failed.id).take(OVERTAKERS_MAX).collect();
+        let mut items = self.load(overtakers(&ids, failures), true).await?;
+        items.retain(|item| item.outputs.first().is_some_and(|output| outlet.inspect(output).is_ok()));
+        let later: Vec<Output> = items.iter().map(|item| item.outputs[0].clone()).collect();
+        let dispatch = Dispatch { attempt: Attempt::Retry, ..Dispatch::new(self, outlet, Source::Waiting) };
+        let Some(at) = dispatch.overtake(&later).await else { return Ok(()) };
+        index.lock().overtaken(sender, items[at].id);
+        self.parking.change(vec![items[at].deletion()]).await.map(drop)
+    }
+
+    /// Completes the documents that were stored without their large output, as far as the log still has their records.
+    pub(super) async fn add_outputs(&self) -> Result<(), HubError> {
+        let _alone = self.sending.write().await;
+        let incomplete = self.parking.index.lock().without_output.clone();
+        for id in incomplete {
+            let Versioned { version, value: Some(parked) } = self.parking.get(id).await? else { continue };
+            let Some(offset) = parked.offset else { continue };
+            let rebuilt = self.owner.rebuild(Offset(offset), &parked.key, parked.is_held).await?;
+            if let parked @ Some(_) = self.parking.completed(&parked, &parked.outputs(id, &rebuilt.outputs)) {
+                self.parking.change(vec![Change { id, version, parked }]).await?;
             }
-            parking.index.lock().tried(sender, item.id, false);
         }
         Ok(())
     }
 
     /// Reads the documents, up to the first document that has left the queue. Each record is evaluated once.
-    async fn load(&self, ids: Vec<ParkedId>, is_held: bool) -> Result<Vec<Item>, HubError> {
+    async fn load(&self, ids: &[ParkedId], is_held: bool) -> Result<Vec<Item>, HubError> {
         let mut reads = Vec::with_capacity(ids.len());
-        for id in &ids {
+        for id in ids {
             reads.push(self.parking.get(*id));
         }
         let documents = try_join_all(reads).await?;
         let (mut items, mut bytes) = (Vec::new(), 0);
         let (mut rebuilt_offset, mut rebuilt) = (None, Vec::new());
-        for (id, Versioned { version, value }) in ids.into_iter().zip(documents) {
+        for (id, Versioned { version, value }) in ids.iter().copied().zip(documents) {
             let waiting =
                 value.filter(|parked| parked.next_attempt_ms.is_some() && parked.is_held == is_held);
             let Some(parked) = waiting else { break };
@@ -193,13 +193,8 @@ impl Scheduler {
     /// Schedules the next attempt, or gives the message up. Without room in the budget, a held message stays in its queue.
     fn failed(&self, item: &Item, failure: &Failure) -> Change {
         let Item { id, version, .. } = *item;
-        let mut parked = item.parked.clone();
-        if let (None, [output]) = (&parked.output, &item.outputs[..]) {
-            let whole = parked.with_output(output.clone());
-            if self.parking.fits(&whole) {
-                parked = whole;
-            }
-        }
+        let mut parked =
+            self.parking.completed(&item.parked, &item.outputs).unwrap_or_else(|| item.parked.clone());
         let (endpoint, now_ms) = (&self.parking.progress.endpoint, self.parking.devices.now_ms());
         let others_succeed = parked.retries > 0 && endpoint.accepted_ms() > parked.failed_ms;
         let is_final = matches!(failure, Failure::Refused { .. })

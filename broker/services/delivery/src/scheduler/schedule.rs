@@ -2,27 +2,31 @@
 //!
 //! Invariants:
 //! 1. A sender's documents are in at most one job, and so is its cursor.
-//! 2. Retries can all hang, so they get only a part of the jobs.
+//! 2. Retries can all hang, so they have their own jobs. No retry waits forever.
 //! 3. Reads sweep over the log, so each cursor is served, however far the others are behind.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use crate::parked::{Cursor, Queue};
 
-/// The most senders whose documents are sent at once, and how many of them may repeat a failed message.
-pub(crate) const QUEUES_MAX: usize = 32;
+/// The most queues that are sent at once: those that start with a first attempt, and those that repeat a failed message.
+pub(crate) const FIRST_ATTEMPTS_MAX: usize = 20;
 pub(crate) const RETRIES_MAX: usize = 12;
+/// One of this many retries goes to the queue that has been due for the longest time.
+const LONGEST_WAIT_TURN: usize = 4;
 /// The most reads of the log whose outputs are in memory.
 const ROUNDS_MAX: usize = 3;
 
 /// The jobs of one owner in one partition.
 #[derive(Default)]
 pub(crate) struct Schedule {
-    /// The most urgent queue is last.
-    due: Vec<Queue>,
-    busy_queues: BTreeSet<Arc<str>>,
-    retries: usize,
+    /// The due queues. The most urgent queue of each list is last.
+    first_attempts: Vec<Queue>,
+    retries: Vec<Queue>,
+    busy_queues: BTreeSet<u64>,
+    running_retries: usize,
+    started_retries: usize,
     busy_cursors: BTreeSet<String>,
     rounds: usize,
     is_reading: bool,
@@ -31,28 +35,46 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Replaces the due queues. Those with the fewest retries go first, so that senders that always fail don't delay the others.
-    pub(crate) fn set_due(&mut self, mut due: Vec<Queue>) {
-        due.retain(|queue| !self.busy_queues.contains(&queue.sender));
-        due.sort_by_key(|queue| std::cmp::Reverse((queue.retries, queue.due_ms)));
-        self.due = due;
+    /// Replaces the due queues. If a sender has two, the first one counts.
+    pub(crate) fn set_due(&mut self, due: Vec<Queue>) {
+        let mut senders = self.busy_queues.clone();
+        let free = due.into_iter().filter(|queue| senders.insert(queue.sender_hash));
+        (self.retries, self.first_attempts) = free.partition(|queue| queue.has_failed);
+        self.first_attempts.sort_by_key(|queue| Reverse(queue.due_ms));
+        self.retries.sort_by_key(|queue| queue.parked_ms);
     }
 
-    /// Starts a job for a due queue.
-    pub(crate) fn start_queue(&mut self) -> Option<Queue> {
-        if self.busy_queues.len() >= QUEUES_MAX {
-            return None;
-        }
-        let at = self.due.iter().rposition(|queue| !queue.is_retry() || self.retries < RETRIES_MAX)?;
-        let queue = self.due.remove(at);
-        self.retries += usize::from(queue.is_retry());
-        self.busy_queues.insert(queue.sender.clone());
+    /// Starts a job for a queue whose first message hasn't failed.
+    pub(crate) fn start_first_attempt(&mut self) -> Option<Queue> {
+        let queue = self
+            .first_attempts
+            .pop_if(|_| self.busy_queues.len() - self.running_retries < FIRST_ATTEMPTS_MAX)?;
+        self.busy_queues.insert(queue.sender_hash);
+        Some(queue)
+    }
+
+    /// If a retry could start: when the most recent of the due failures began.
+    pub(crate) fn newest_failure(&self) -> Option<u64> {
+        self.retries.last().filter(|_| self.running_retries < RETRIES_MAX).map(|queue| queue.parked_ms)
+    }
+
+    /// Starts the retry that has got a token. A recent failure is the most likely to have ended, so it usually goes first.
+    pub(crate) fn start_retry(&mut self) -> Option<Queue> {
+        self.started_retries += 1;
+        let at = if self.started_retries.is_multiple_of(LONGEST_WAIT_TURN) {
+            (0..self.retries.len()).min_by_key(|at| self.retries[*at].due_ms)?
+        } else {
+            self.retries.len().checked_sub(1)?
+        };
+        let queue = self.retries.remove(at);
+        self.running_retries += 1;
+        self.busy_queues.insert(queue.sender_hash);
         Some(queue)
     }
 
     pub(crate) fn end_queue(&mut self, queue: &Queue) {
-        self.retries -= usize::from(queue.is_retry());
-        self.busy_queues.remove(&queue.sender);
+        self.running_retries -= usize::from(queue.has_failed);
+        self.busy_queues.remove(&queue.sender_hash);
     }
 
     /// Starts a read of the log. Returns the cursors that it may serve, in the order of the log.

@@ -1,16 +1,12 @@
 //! Keeps the index and the documents current: after an operator's change, after a replay, and after an upgrade.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fleetline_hub::stream::HubError;
-use fleetline_runtime::documents::{Versioned, hub_error};
-use fleetline_types::{Feature, Offset};
+use fleetline_types::Feature;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{Scheduler, pause_after};
-use crate::parked::{Change, Outline, PARKED, ParkedId, decode, key_prefix};
 
 /// Operators change the documents from any node, and their wake-up can be lost. So the documents are also read again this often.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
@@ -18,8 +14,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 const RELOAD_FACTOR: u32 = 100;
 
 impl Scheduler {
-    /// Never returns. A wake-up ends all pauses.
-    pub(super) async fn maintain(&self, mut wakeups: watch::Receiver<()>) {
+    /// Returns when nothing is parked any more. A wake-up ends all pauses.
+    pub(super) async fn reload(&self, wakeups: &mut watch::Receiver<()>) {
         let mut next_reload = Instant::now();
         loop {
             let is_woken = tokio::select! {
@@ -29,7 +25,9 @@ impl Scheduler {
             };
             self.parking.maintain();
             let started = Instant::now();
-            if self.parking.index.lock().is_empty() || !(is_woken || started >= next_reload) {
+            if self.parking.index.lock().is_empty() {
+                return;
+            } else if !is_woken && started < next_reload {
                 continue;
             }
             match self.parking.load().await {
@@ -41,6 +39,7 @@ impl Scheduler {
             }
             if is_woken {
                 self.parking.index.lock().end_pauses();
+                self.parking.changed.notify_one();
             }
         }
     }
@@ -53,10 +52,8 @@ impl Scheduler {
             parking.chores.notified().await;
             let chores = async {
                 parking.settle().await?;
-                parking.refill_queues().await?;
-                if !has_added_outputs
-                    && parking.lacks_outputs.load(Ordering::Relaxed)
-                    && parking.devices.supports(Feature::WholeDeadLetters)
+                let lacks_outputs = !parking.index.lock().without_output.is_empty();
+                if lacks_outputs && !has_added_outputs && parking.devices.supports(Feature::WholeDeadLetters)
                 {
                     self.add_outputs().await?;
                     has_added_outputs = true;
@@ -70,35 +67,5 @@ impl Scheduler {
                 parking.chores.notify_one();
             }
         }
-    }
-
-    /// Completes the documents that were stored without their large output, as far as the log still has their records.
-    async fn add_outputs(&self) -> Result<(), HubError> {
-        let (parking, partition) = (&*self.parking, self.parking.progress.partition);
-        let mut scan = PARKED.raw().scan(&*parking.devices, partition, &key_prefix(parking.name()));
-        let _alone = self.sending.write().await;
-        while let Some(page) = scan.next_page().await.map_err(hub_error)? {
-            for entry in page {
-                let outline: Outline = decode(&entry.key, &entry.value)?;
-                if let Some(id) = ParkedId::of_key(partition, &entry.key).filter(|_| outline.output.is_none())
-                {
-                    self.add_output(id).await?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    async fn add_output(&self, id: ParkedId) -> Result<(), HubError> {
-        let Versioned { version, value: Some(parked) } = self.parking.get(id).await? else { return Ok(()) };
-        let Some(offset) = parked.offset else { return Ok(()) };
-        let rebuilt = self.owner.rebuild(Offset(offset), &parked.key, parked.is_held).await?;
-        if let Ok([output]) = <[_; 1]>::try_from(parked.outputs(id, &rebuilt.outputs)) {
-            let parked = parked.with_output(output);
-            if self.parking.fits(&parked) {
-                self.parking.change(vec![Change { id, version, parked: Some(parked) }]).await?;
-            }
-        }
-        Ok(())
     }
 }

@@ -17,7 +17,7 @@ async fn many_senders_share_the_retry_after_of_their_endpoint() {
     *mock.verdict.lock() = Arc::new(move |_: &str| {
         let (mut next, second) = (next.lock(), Duration::from_secs(1));
         if Instant::now() < *next {
-            return Err(Failure::Endpoint { reason: "429".into(), retry_after: Some(second) });
+            return Err(Failure::throttled("429", Some(second)));
         }
         *next = Instant::now() + second;
         Ok(())
@@ -42,10 +42,7 @@ async fn an_expired_token_costs_one_call_per_second_however_many_senders_wait() 
 #[tokio::test(start_paused = true)]
 async fn the_retry_after_of_one_sender_does_not_delay_the_others() {
     let (world, mock) = start_isolating(one_by_one(), 1, json!({})).await;
-    mock.fail_on(
-        "odd",
-        Failure::Endpoint { reason: "429".into(), retry_after: Some(Duration::from_secs(3000)) },
-    );
+    mock.fail_with("odd", || Failure::throttled("429", Some(Duration::from_secs(3000))));
     send(&world.hub, "odd", "odd");
     sleep(Duration::from_secs(10)).await;
     send_all(&world.hub, "pump", &["1", "2", "3"]);
@@ -170,12 +167,14 @@ async fn latency_of_good_sender(world: &World, mock: &Mock, meanwhile: impl FnOn
 
 #[tokio::test(start_paused = true)]
 async fn a_good_sender_does_not_wait_for_each_failing_sender() {
-    let throttled =
-        |seconds| Failure::Endpoint { reason: "429".into(), retry_after: Some(Duration::from_secs(seconds)) };
-    for failure in [Failure::endpoint("404"), throttled(1), throttled(5), throttled(300)] {
+    for retry_after in [None, Some(1), Some(5), Some(300)] {
+        let failure = move || match retry_after {
+            Some(seconds) => Failure::throttled("429", Some(Duration::from_secs(seconds))),
+            None => Failure::endpoint("404"),
+        };
         for (senders, was_accepted) in [(3, false), (8, false), (500, false), (500, true)] {
             let (world, mock) = start_isolating(one_by_one(), 1, json!({})).await;
-            mock.fail_on("odd", failure.clone());
+            mock.fail_with("odd", failure);
             let send_odd = |numbers: std::ops::Range<usize>| {
                 numbers.for_each(|number| send(&world.hub, &format!("d{number}"), "odd"));
             };
@@ -188,7 +187,10 @@ async fn a_good_sender_does_not_wait_for_each_failing_sender() {
                 // A sender that has succeeded before is found even in the middle of failing senders.
                 let more = if was_accepted { round * senders..(round + 1) * senders } else { 0..0 };
                 let latency = latency_of_good_sender(&world, &mock, || send_odd(more)).await;
-                assert!(latency <= Duration::from_secs(15), "{latency:?} behind {senders} with {failure:?}");
+                assert!(
+                    latency <= Duration::from_secs(15),
+                    "{latency:?} behind {senders} with {retry_after:?}"
+                );
             }
         }
     }
@@ -204,7 +206,7 @@ async fn a_limit_per_minute_refuses_few_requests() {
             (*end, *left) = (now + Duration::from_secs(60), 30);
         }
         if *left == 0 {
-            return Err(Failure::Endpoint { reason: "429".into(), retry_after: Some(*end - now) });
+            return Err(Failure::throttled("429", Some(*end - now)));
         }
         *left -= 1;
         Ok(())
@@ -246,4 +248,67 @@ async fn a_sender_that_is_always_slow_is_served_apart() {
         assert!(arrived() + 4 * 8 >= 4 * second, "{} messages after {second} s", arrived());
     }
     until(async || mock.received().len() == 501).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_overload_repeats_the_whole_batch_and_tries_no_other_sender() {
+    let (world, mock) = start_isolating(Limits::default(), 1, json!({})).await;
+    mock.fail_on("", Failure::throttled("503", None));
+    (0..50).for_each(|number| send(&world.hub, &format!("d{number}"), "alarm"));
+    until(async || mock.calls() == 2).await;
+    sleep(Duration::from_millis(10)).await;
+    mock.accept_all();
+    until(async || mock.received().len() == 50).await;
+    assert_eq!(mock.calls(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_that_always_causes_an_overload_is_found_in_its_batch() {
+    for retry_after in [None, Some(Duration::from_secs(1)), Some(Duration::from_secs(3000))] {
+        let (world, mock) = start_isolating(Limits::default(), 1, json!({})).await;
+        mock.fail_with("odd", move || Failure::throttled("503", retry_after));
+        let started = Instant::now();
+        (0..50).for_each(|number| {
+            send(&world.hub, &format!("d{number}"), if number == 20 { "odd" } else { "fine" })
+        });
+        until(async || mock.received().len() == 49).await;
+        assert!(started.elapsed() < Duration::from_secs(45), "{:?} with {retry_after:?}", started.elapsed());
+        until(async || world.status("out").await["retrying"] == 1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_after_is_waited_for_once() {
+    let (world, mock) = start_isolating(one_by_one(), 4, json!({})).await;
+    let opens = Instant::now() + Duration::from_secs(40);
+    *mock.verdict.lock() = Arc::new(move |_: &str| match opens.checked_duration_since(Instant::now()) {
+        Some(left) => Err(Failure::throttled("429", Some(left + Duration::from_secs(4)))),
+        None => Ok(()),
+    });
+    (0..200).for_each(|number| send(&world.hub, &format!("d{number}"), "alarm"));
+    until(async || mock.received().len() == 200).await;
+    assert!(opens.elapsed() < Duration::from_secs(20), "{:?}", opens.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recent_failure_is_not_retried_behind_senders_that_always_fail() {
+    let (world, mock) = start_isolating(one_by_one(), 16, json!({})).await;
+    mock.fail_on("retired", Failure::endpoint("404"));
+    (0..300).for_each(|number| send(&world.hub, &format!("retired{number}"), "retired"));
+    (0..300).for_each(|number| send(&world.hub, &format!("good{number}"), "fine"));
+    until(async || world.status("out").await["retrying"] == 300).await;
+    sleep(Duration::from_secs(120)).await;
+
+    let repaired = Instant::now() + Duration::from_secs(5);
+    *mock.verdict.lock() = Arc::new(move |body: &str| match body {
+        "retired" => Err(Failure::endpoint("404")),
+        "brief" if Instant::now() < repaired => Err(Failure::endpoint("409")),
+        _ => Ok(()),
+    });
+    for number in 0..4 {
+        send(&world.hub, &format!("brief{number}"), "brief");
+    }
+    (0..20).for_each(|number| send(&world.hub, &format!("good{number}"), "fine"));
+    until(async || mock.received().iter().filter(|body| *body == "brief").count() == 4).await;
+    assert!(repaired.elapsed() < Duration::from_secs(15), "{:?}", repaired.elapsed());
 }

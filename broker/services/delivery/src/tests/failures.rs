@@ -45,7 +45,7 @@ async fn check_outage(is_ordered: bool, expected_calls: std::ops::RangeInclusive
 async fn retry_after_is_honored_until_an_operator_resumes() {
     let (world, mock) = start(Limits::default(), 1);
     let retry_after = Some(Duration::from_secs(3000));
-    mock.fail_on("", Failure::Endpoint { reason: "429".into(), retry_after });
+    mock.fail_with("", move || Failure::throttled("429", retry_after));
     send(&world.hub, "d", "1");
     sleep(Duration::from_secs(1000)).await;
     assert_eq!(mock.calls(), 1);

@@ -10,8 +10,8 @@ use fleetline_routes::Position;
 use fleetline_types::{Offset, Term};
 
 use super::*;
-use crate::call_limits::Outlet;
 use crate::failure::Unfit;
+use crate::outlet::Outlet;
 use crate::owner::{Outputs, Owner};
 use crate::parked::backlog::{BACKLOGS, Backlog};
 use crate::parked::{ParkedId, Parking, sender_of};

@@ -6,10 +6,9 @@ use fleetline_routes::Position;
 use fleetline_types::Term;
 
 use super::*;
-use crate::failure_budget::{Budget, SHARED_PAUSE_MAX, SPARE_TOKENS, TOKEN_INTERVAL, TOKENS_MAX};
 use crate::parked::{Cursor, ParkedId, Queue, sender_of};
 use crate::scheduler::lane::Lane;
-use crate::scheduler::schedule::{QUEUES_MAX, RETRIES_MAX, Schedule};
+use crate::scheduler::schedule::{FIRST_ATTEMPTS_MAX, RETRIES_MAX, Schedule};
 use crate::testkit::output;
 
 struct Dice(u64);
@@ -53,66 +52,49 @@ fn a_lane_finds_exactly_the_refused_outputs_in_few_calls() {
     }
 }
 
-#[test]
-fn a_budget_allows_one_failure_for_each_answer_and_each_second() {
-    for seed in 0..200 {
-        let (mut dice, mut now) = (Dice(seed), Instant::now());
-        let mut budget = Budget::new(now);
-        // The model: this many calls, and one for each interval from that time on.
-        let (mut allowed, mut from) = (TOKENS_MAX, now);
-        let mut taken = 0;
-        for _ in 0..500 {
-            now += Duration::from_millis(dice.below(100));
-            if let Err(at) = budget.take(now) {
-                assert!(at > now, "seed {seed}");
-                now = at;
-                assert_eq!(budget.take(now), Ok(()), "seed {seed}");
-            }
-            taken += 1;
-            let earned = now.checked_duration_since(from).map_or(0, |time| 1 + time.as_secs() as u32);
-            assert!(taken <= allowed + earned, "seed {seed}");
-            match dice.below(20) {
-                0 => {
-                    let pause = Duration::from_secs(1 + dice.below(5));
-                    budget.failed(now, Some(pause));
-                    assert!(budget.is_failing());
-                    (allowed, from, taken) = (SPARE_TOKENS, now + pause.min(SHARED_PAUSE_MAX), 0);
-                }
-                1..=3 => {
-                    budget.answered(now, true);
-                    assert!(!budget.is_failing());
-                    (allowed, from) = (allowed + 1, from.min(now + TOKEN_INTERVAL));
-                }
-                _ => budget.failed(now, None),
-            }
-        }
-    }
+fn queue(sender_hash: u64, has_failed: bool, parked_ms: u64, due_ms: u64) -> Queue {
+    Queue { held_sender: None, sender_hash, has_failed, parked_ms, due_ms }
 }
 
 #[test]
 fn hanging_retries_leave_jobs_for_every_other_queue() {
     for seed in 0..50 {
         let (mut dice, mut schedule) = (Dice(seed), Schedule::default());
-        let mut left: BTreeMap<Arc<str>, usize> =
-            (0..100).map(|number| (number.to_string().into(), dice.below(2) as usize)).collect();
+        let mut left: BTreeMap<u64, bool> = (0..100).map(|sender| (sender, dice.below(2) == 0)).collect();
         let mut running: Vec<Queue> = Vec::new();
-        while left.values().any(|retries| *retries == 0) {
-            let queue = |(sender, retries): (&Arc<str>, &usize)| Queue {
-                sender: sender.clone(),
-                is_held: true,
-                retries: *retries,
-                due_ms: 0,
-            };
-            schedule.set_due(left.iter().map(queue).collect());
-            running.extend(std::iter::from_fn(|| schedule.start_queue()));
-            let senders: BTreeSet<&Arc<str>> = running.iter().map(|queue| &queue.sender).collect();
-            assert!(senders.len() == running.len() && running.len() <= QUEUES_MAX, "seed {seed}");
-            assert!(running.iter().filter(|queue| queue.is_retry()).count() <= RETRIES_MAX, "seed {seed}");
-            let ended = running.remove(running.iter().position(|queue| !queue.is_retry()).unwrap());
-            left.remove(&ended.sender);
+        while left.values().any(|has_failed| !has_failed) {
+            schedule
+                .set_due(left.iter().map(|(sender, has_failed)| queue(*sender, *has_failed, 0, 0)).collect());
+            running.extend(std::iter::from_fn(|| {
+                schedule.newest_failure().and_then(|_| schedule.start_retry())
+            }));
+            running.extend(std::iter::from_fn(|| schedule.start_first_attempt()));
+            let senders: BTreeSet<u64> = running.iter().map(|queue| queue.sender_hash).collect();
+            let retries = running.iter().filter(|queue| queue.has_failed).count();
+            assert!(
+                senders.len() == running.len() && running.len() - retries <= FIRST_ATTEMPTS_MAX,
+                "seed {seed}"
+            );
+            assert!(retries <= RETRIES_MAX, "seed {seed}");
+            let ended = running.remove(running.iter().position(|queue| !queue.has_failed).unwrap());
+            left.remove(&ended.sender_hash);
             schedule.end_queue(&ended);
         }
     }
+}
+
+#[test]
+fn recent_failures_are_retried_first_and_no_retry_waits_forever() {
+    let (mut schedule, mut due_ms, mut retries) = (Schedule::default(), [0; 20], [0; 20]);
+    for now_ms in 1..=100 {
+        schedule
+            .set_due((0..20).map(|sender| queue(sender, true, sender, due_ms[sender as usize])).collect());
+        let retry = schedule.start_retry().unwrap();
+        due_ms[retry.sender_hash as usize] = now_ms;
+        retries[retry.sender_hash as usize] += 1;
+        schedule.end_queue(&retry);
+    }
+    assert!(retries[19] >= 75 && !retries.contains(&0), "{retries:?}");
 }
 
 #[test]
@@ -126,6 +108,7 @@ fn each_cursor_is_served_while_others_never_catch_up() {
                 sender: at.to_string(),
                 start: ParkedId { offset: *offset, ..ParkedId::default() },
                 end: u64::MAX,
+                messages: 1,
                 needs_copies: false,
             };
             let cursors = schedule.start_read(|| starts.iter().enumerate().map(cursor).collect()).unwrap();
@@ -178,7 +161,7 @@ impl Seeded {
                 Some(Fault::Slow) => delay = Duration::from_secs(3),
                 Some(Fault::Error(end)) if now < end => return Err(Failure::endpoint("404")),
                 Some(Fault::Throttled(end)) if now < end => {
-                    return Err(Failure::Endpoint { reason: "429".into(), retry_after: Some(end - now) });
+                    return Err(Failure::throttled("429", Some(end - now)));
                 }
                 Some(Fault::Hangs(end)) if now < end => {
                     sleep(Duration::from_secs(30)).await;
@@ -301,5 +284,141 @@ async fn each_output_arrives_once_and_in_order_or_is_a_dead_letter() {
         run_seed(seed, Limits { batch_outputs: 10, lanes: 2, ..batches }).await;
         run_seed(seed, batches).await;
         run_seed(seed, Limits { stores_positions: true, ..batches }).await;
+    }
+}
+
+/// What limits a receiver.
+#[derive(Clone, Copy, Debug)]
+enum Capacity {
+    /// It takes this many requests per second, and answers the others with 429, which may have a `Retry-After` of a second.
+    Rate(u32, bool),
+    /// It has this many workers, each of which needs this many milliseconds. It also handles a request that has timed out.
+    Workers(usize, u64),
+}
+
+/// A receiver that accepts all messages, as far as its capacity allows.
+struct Limited {
+    limits: Limits,
+    capacity: Capacity,
+    dice: Mutex<Dice>,
+    /// The requests that its rate allows now, and the time of that count.
+    allowance: Mutex<(f64, Instant)>,
+    /// When each worker has finished its requests.
+    busy_until: Mutex<Vec<Instant>>,
+    requests: AtomicUsize,
+    /// The handled requests, and when the latest of them was finished.
+    handled: Mutex<(Vec<Vec<String>>, Instant)>,
+}
+
+#[async_trait]
+impl Destination for Limited {
+    fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    async fn deliver(&self, batch: Batch<'_>) -> Result<(), Failure> {
+        self.requests.fetch_add(1, Ordering::SeqCst);
+        let network = Duration::from_millis(2 + self.dice.lock().below(8));
+        sleep(network).await;
+        let now = Instant::now();
+        let finished = match self.capacity {
+            Capacity::Rate(rate, names_pause) => {
+                let (mut allowance, rate) = (self.allowance.lock(), f64::from(rate));
+                *allowance = ((allowance.0 + (now - allowance.1).as_secs_f64() * rate).min(rate), now);
+                if allowance.0 < 1.0 {
+                    return Err(Failure::throttled("429", names_pause.then_some(Duration::from_secs(1))));
+                }
+                allowance.0 -= 1.0;
+                now
+            }
+            Capacity::Workers(_, time_ms) => {
+                let mut workers = self.busy_until.lock();
+                let worker = workers.iter_mut().min().unwrap();
+                *worker = now.max(*worker) + Duration::from_millis(time_ms);
+                *worker
+            }
+        };
+        {
+            let (requests, last) = &mut *self.handled.lock();
+            requests.push(batch.outputs.iter().map(body_of).collect());
+            *last = finished.max(*last);
+        }
+        let answer = tokio::time::sleep_until(finished);
+        tokio::time::timeout(Duration::from_secs(30), answer)
+            .await
+            .map_err(|_| Failure::endpoint("timed out"))
+    }
+}
+
+/// Three nodes deliver a backlog from 200 senders. The model: each message arrives once and in order, in at most 1.2 times the
+/// time that the receiver needs for those requests, and under 5 % of the requests are refused. Returns the handled requests.
+async fn drain_backlog(seed: u64, capacity: Capacity, batch_outputs: usize, messages: usize) -> usize {
+    let (workers, requests_per_second) = match capacity {
+        Capacity::Rate(rate, _) => (0, f64::from(rate)),
+        Capacity::Workers(workers, time_ms) => (workers, workers as f64 * 1000.0 / time_ms as f64),
+    };
+    let (lanes, call_timeout) = (if batch_outputs == 1 { 32 } else { 2 }, Some(Duration::from_secs(1)));
+    let receiver = Arc::new(Limited {
+        limits: Limits { batch_outputs, lanes, call_timeout, ..Limits::default() },
+        capacity,
+        dice: Mutex::new(Dice(!seed)),
+        allowance: Mutex::new((requests_per_second, Instant::now())),
+        busy_until: Mutex::new(vec![Instant::now(); workers]),
+        requests: AtomicUsize::new(0),
+        handled: Mutex::new((Vec::new(), Instant::now())),
+    });
+    let opened = receiver.clone();
+    let opener =
+        move |_: Context, _: &EndpointKind| -> Result<Sink, String> { Ok(Sink::Batches(opened.clone())) };
+    let hub = memory_hub(3, 6);
+    (0..6).for_each(|number| hub.lead(PartitionId(number), Some(u64::from(number % 3) + 1)));
+    let world = World::with_opener(hub, 3, DeliveryOptions::default(), Arc::new(opener));
+    world.configure(routing(json!({})));
+    sleep(Duration::from_secs(1)).await;
+
+    let (mut dice, started) = (Dice(seed), Instant::now());
+    let mut sent: Vec<String> =
+        (0..messages).map(|number| format!("{:03} {number}", dice.below(200))).collect();
+    sent.iter().for_each(|body| send(&world.hub, &body[..3], body));
+    until(async || receiver.handled.lock().0.iter().map(Vec::len).sum::<usize>() >= messages).await;
+    until(async || world.status("out").await["delivered"].as_u64() >= Some(messages as u64)).await;
+    let (handled, last) = receiver.handled.lock().clone();
+    let (requests, seconds) = (receiver.requests.load(Ordering::SeqCst), (last - started).as_secs_f64());
+    let case = format!(
+        "seed {seed}, {capacity:?}: {} of {requests} requests handled in {seconds:.1} s",
+        handled.len()
+    );
+    let mut received = handled.concat();
+    // These sorts are stable, so they keep the order of each sender.
+    received.sort_by_key(|body| body[..3].to_owned());
+    sent.sort_by_key(|body| body[..3].to_owned());
+    assert!(received == sent, "{case}");
+    assert!(seconds <= 1.2 * handled.len() as f64 / requests_per_second, "{case}");
+    assert!((requests - handled.len()) * 20 < requests, "{case}");
+    handled.len()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_follows_the_rate_of_its_receiver() {
+    for (seed, names_pause) in [(0, false), (1, true)] {
+        drain_backlog(seed, Capacity::Rate(1, names_pause), 1, 300).await;
+        drain_backlog(seed, Capacity::Rate(100, names_pause), 1, 4000).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rate_limit_keeps_batches_full() {
+    for (seed, names_pause) in [(0, false), (1, true)] {
+        let requests = drain_backlog(seed, Capacity::Rate(1, names_pause), 20, 4000).await;
+        assert!(requests <= 4000 / 20 * 6 / 5, "seed {seed}: {requests} requests");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_receiver_is_kept_busy_and_gets_no_repeats() {
+    for seed in 0..2 {
+        drain_backlog(seed, Capacity::Workers(1, 1000), 1, 100).await;
+        drain_backlog(seed, Capacity::Workers(1, 400), 1, 200).await;
+        drain_backlog(seed, Capacity::Workers(16, 2000), 1, 1000).await;
     }
 }

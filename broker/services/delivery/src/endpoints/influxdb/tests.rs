@@ -284,8 +284,8 @@ fn the_time_field_takes_iso_times_and_unix_times() {
     assert_eq!(text, "telemetry v=1i 1782864000000000000\n");
 }
 
-#[test]
-fn only_bad_points_are_refused() {
+#[tokio::test(start_paused = true)]
+async fn only_bad_points_are_refused() {
     let outcome_of = |status: u16| {
         let response = Response::builder().status(status).header("retry-after", "7");
         outcome(&response.body(Bytes::from("why")).unwrap())
@@ -293,8 +293,7 @@ fn only_bad_points_are_refused() {
     assert_eq!(outcome_of(204), Ok(()));
     assert_eq!(outcome_of(400), Err(Failure::refused("the database answered 400 Bad Request: why")));
     for status in [301, 401, 404, 429, 500] {
-        let Err(Failure::Endpoint { retry_after, .. }) = outcome_of(status) else { panic!("{status}") };
-        assert_eq!(retry_after, Some(Duration::from_secs(7)));
+        assert_eq!(outcome_of(status).unwrap_err().retry_after(), Some(Duration::from_secs(7)), "{status}");
     }
 }
 

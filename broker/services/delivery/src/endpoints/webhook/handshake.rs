@@ -22,7 +22,6 @@ use tokio::sync::Mutex;
 use super::events::{Event, JSON};
 use super::sender::{GridHeaders, Post, Sender};
 use crate::destination::{Context, Failure};
-use crate::failure::retry_after;
 
 /// The handshake of each webhook, by the endpoint's name.
 pub(crate) const VALIDATIONS: Table<Validation> = Table::new("route/valid/", Codec::json());
@@ -164,7 +163,7 @@ impl Handshake {
                 "the webhook answered the validation request (OPTIONS) with {}, but without the header WebHook-Allowed-Origin: {host}",
                 response.status()
             );
-            return Err(Failure::Endpoint { reason, retry_after: retry_after(&response) });
+            return Err(Failure::of_response(reason, &response));
         }
         Ok(header("webhook-allowed-rate").and_then(|rate| rate.parse().ok()).unwrap_or_default())
     }
@@ -196,7 +195,7 @@ impl Handshake {
              event's validationUrl"
                 .to_owned()
         };
-        Err(Failure::Endpoint { reason, retry_after: retry_after(&response) })
+        Err(Failure::of_response(reason, &response))
     }
 }
 

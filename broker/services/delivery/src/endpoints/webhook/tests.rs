@@ -160,19 +160,21 @@ async fn a_request_is_signed_with_both_secrets_and_keeps_its_id() {
     assert_eq!(header(first, "webhook-signature"), expected);
 }
 
-#[test]
-fn only_some_statuses_refuse_a_message() {
+#[tokio::test(start_paused = true)]
+async fn only_some_statuses_refuse_a_message() {
     let kind = |status, headers: &[(&str, &str)]| match outcome(&reply(status, headers, "why")) {
         Ok(()) => "delivered".to_owned(),
         Err(Failure::Refused { reason, .. }) => format!("refused {}", reason.ends_with(": why")),
-        Err(Failure::Endpoint { retry_after, .. }) => format!("endpoint {retry_after:?}"),
+        Err(Failure::Endpoint { .. } | Failure::TimedOut(_)) => "endpoint".to_owned(),
+        Err(failure @ Failure::Overloaded { .. }) => format!("overloaded {:?}", failure.retry_after()),
         Err(Failure::Gone(_)) => "gone".to_owned(),
         Err(Failure::Suspect(_)) => "suspect".to_owned(),
     };
     for (statuses, expected) in [
         (&[200_u16, 202, 204][..], "delivered"),
         (&[400, 413, 422][..], "refused true"),
-        (&[302, 401, 403, 404, 429, 503][..], "endpoint None"),
+        (&[302, 401, 403, 404][..], "endpoint"),
+        (&[429, 503][..], "overloaded None"),
         (&[410][..], "gone"),
         (&[500, 502][..], "suspect"),
     ] {
@@ -180,7 +182,7 @@ fn only_some_statuses_refuse_a_message() {
             assert_eq!(kind(*status, &[]), expected, "{status}");
         }
     }
-    assert_eq!([429, 500].map(|status| kind(status, &[("retry-after", "7")])), ["endpoint Some(7s)"; 2]);
+    assert_eq!([429, 500].map(|status| kind(status, &[("retry-after", "7")])), ["overloaded Some(7s)"; 2]);
 }
 
 #[tokio::test]
