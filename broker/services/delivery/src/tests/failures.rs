@@ -55,6 +55,21 @@ async fn retry_after_is_honored_until_an_operator_resumes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_first_retry_after_since_a_change_is_honored() {
+    let (world, mock) = start(Limits::default(), 1);
+    sleep(Duration::from_secs(10)).await;
+    world.configure(routing(json!({ "condition": "true" })));
+    sleep(Duration::from_secs(10)).await;
+    mock.fail_on("", Failure::throttled("429", Some(Duration::from_secs(100))));
+    send(&world.hub, "d", "1");
+    sleep(Duration::from_secs(90)).await;
+    let status = world.status("out").await;
+    assert_eq!((mock.calls(), &status["rateLimit"]), (1, &json!(1.0)), "{status}");
+    mock.accept_all();
+    mock.expect(&["1"]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refused_message_is_parked_before_later_messages_are_delivered() {
     let (world, mock) = start(Limits::default(), 1);
     mock.fail_on("bad", Failure::refused("violates a constraint"));
