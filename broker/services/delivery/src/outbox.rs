@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use fleetline_hub::cluster::Cluster;
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::memory_pool::Account;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
@@ -21,7 +20,6 @@ const ENDPOINT_BYTES_MAX: usize = 16 << 20;
 /// The counts of one owner on this node, and its pauses after failures.
 pub struct Outbox {
     pub(crate) cluster: Arc<dyn Cluster>,
-    pub(crate) devices: Arc<dyn DeviceHub>,
     pub(crate) progress: Arc<Progress>,
     /// Admits one attempt while other endpoints hold the node's memory, so that slow endpoints can't hold up this endpoint.
     pub(crate) memory: Account,
@@ -38,7 +36,6 @@ impl Outbox {
         progress.limit.attach(&cluster);
         let memory = memory.guaranteed_share(ENDPOINT_BYTES_MAX);
         Arc::new(Outbox {
-            devices: cluster.devices(),
             cluster,
             progress,
             memory,
