@@ -154,7 +154,7 @@ impl Pacer {
         let backoff = || SECOND.mul_f64(1.5_f64.powi(self.refusals_in_row) / rate / 2.0);
         self.next = self.next.max(now + refusal.retry_after.unwrap_or_else(backoff).min(PAUSE_MAX));
         self.refusals_in_row = (self.refusals_in_row + 1).min(30);
-        self.rate = Some(rate).filter(|_| self.decreases < DECREASES_MAX);
+        self.rate = (self.decreases < DECREASES_MAX).then_some(rate);
     }
 
     fn lower(&mut self, now: Instant, rate: f64, recent: f64) -> f64 {
