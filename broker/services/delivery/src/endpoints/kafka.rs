@@ -216,6 +216,7 @@ impl KafkaEndpoint {
             | ErrorCode::RECORD_LIST_TOO_LARGE
             | ErrorCode::INVALID_TIMESTAMP
             | ErrorCode::INVALID_RECORD => Failure::refused(reason),
+            ErrorCode::THROTTLING_QUOTA_EXCEEDED => Failure::throttled(reason, None),
             _ => Failure::endpoint(reason),
         }
     }

@@ -457,11 +457,23 @@ fn refused_or_failed(error: tokio_postgres::Error) -> Failure {
 }
 
 fn unanswered(limit: Duration) -> Failure {
-    Failure::endpoint(format!("PostgreSQL didn't answer within {} s", limit.as_secs()))
+    Failure::TimedOut(format!("PostgreSQL didn't answer within {} s", limit.as_secs()))
 }
 
 fn failed(error: tokio_postgres::Error) -> Failure {
-    Failure::endpoint(describe(&error))
+    failure_of(error.code(), describe(&error))
+}
+
+/// The failure for an error that no row has caused.
+fn failure_of(state: Option<&SqlState>, reason: String) -> Failure {
+    let is_one_of = |states: &[SqlState]| state.is_some_and(|state| states.contains(state));
+    if is_one_of(&[SqlState::TOO_MANY_CONNECTIONS, SqlState::OUT_OF_MEMORY]) {
+        Failure::throttled(reason, None)
+    } else if is_one_of(&[SqlState::QUERY_CANCELED, SqlState::LOCK_NOT_AVAILABLE]) {
+        Failure::TimedOut(reason)
+    } else {
+        Failure::endpoint(reason)
+    }
 }
 
 /// The error's own text names only its kind, so the cause is added.

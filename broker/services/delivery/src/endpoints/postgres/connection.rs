@@ -15,7 +15,7 @@ use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::describe;
+use super::{describe, failure_of};
 use crate::destination::Failure;
 
 /// The time limit for the name lookup, the connection and the login.
@@ -56,7 +56,7 @@ impl Connector {
     pub(super) async fn connect(&self) -> Result<Connection, Failure> {
         tokio::time::timeout(CONNECT_TIMEOUT, self.log_in()).await.unwrap_or_else(|_| {
             let seconds = CONNECT_TIMEOUT.as_secs();
-            Err(Failure::endpoint(format!("cannot connect to PostgreSQL within {seconds} s")))
+            Err(Failure::TimedOut(format!("cannot connect to PostgreSQL within {seconds} s")))
         })
     }
 
@@ -82,5 +82,5 @@ fn login_failure(error: tokio_postgres::Error) -> Failure {
     if fleetline_outbound::is_certificate_refusal(&error) {
         reason.push_str("; set authority to the server's CA certificate, or add sslmode=disable to the URL");
     }
-    Failure::endpoint(reason)
+    failure_of(error.code(), reason)
 }

@@ -219,6 +219,14 @@ fn only_errors_that_a_row_causes_refuse_it() {
     }
 }
 
+#[test]
+fn timeouts_and_too_many_connections_are_overload() {
+    let is_overload = |state: SqlState| failure_of(Some(&state), String::new()).is_overload();
+    let busy = [SqlState::TOO_MANY_CONNECTIONS, SqlState::QUERY_CANCELED, SqlState::LOCK_NOT_AVAILABLE];
+    assert_eq!(busy.map(is_overload), [true; 3]);
+    assert_eq!([SqlState::UNDEFINED_TABLE, SqlState::CHECK_VIOLATION].map(is_overload), [false; 2]);
+}
+
 #[tokio::test]
 async fn the_positions_are_in_the_schema_of_the_table() {
     let table = table(json!({"url": "postgres://hub@127.0.0.1/plant", "table": "My Schema.Power"}));
