@@ -13,6 +13,7 @@
 //! Not here: checkpoints and deliveries (`follower`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fleetline_hub::cluster::Cluster;
@@ -204,6 +205,7 @@ pub(crate) struct SharedReader {
     end: Mutex<Offset>,
     /// Notified when a member may have entered a lane.
     entered: [Notify; 2],
+    has_run: AtomicBool,
 }
 
 /// Tasks are restarted when their reader is another instance.
@@ -228,6 +230,7 @@ impl SharedReader {
             members: Mutex::default(),
             end: Mutex::default(),
             entered: Default::default(),
+            has_run: AtomicBool::new(false),
         })
     }
 
@@ -248,8 +251,10 @@ impl SharedReader {
 
     /// Never returns.
     pub(crate) async fn run(&self) {
-        // There are members only after a panic. Each of them passes that page by itself, so that only the faulty member stops.
-        self.members.lock().iter().for_each(|member| member.dismiss(Dismissal::Alone));
+        if self.has_run.swap(true, Ordering::Relaxed) {
+            // The task has panicked. Each member passes that page by itself, so that only the faulty member stops.
+            self.members.lock().iter().for_each(|member| member.dismiss(Dismissal::Alone));
+        }
         tokio::join!(biased; self.follow_end(), self.follow_backlogs());
     }
 
