@@ -63,11 +63,20 @@ struct Series {
     has_own_witness: bool,
     /// The pauses that have brought no witness since the last witness.
     idle: u32,
+    /// The attempts of the oldest record since the last witness.
+    attempts: u32,
 }
 
 impl Series {
     fn new() -> Series {
-        Series { started: Instant::now(), witnesses: 0, has_own_witness: false, idle: 0 }
+        Series { started: Instant::now(), witnesses: 0, has_own_witness: false, idle: 0, attempts: 0 }
+    }
+
+    /// Counts a successful witness, and returns how many attempts must follow it. A delay before a witness adds an attempt, so the
+    /// number follows the attempts that really took place. Two equal numbers in a row could match the period of an outage.
+    fn add_witness(&mut self) -> u32 {
+        (self.witnesses, self.idle) = (self.witnesses + 1, 0);
+        (std::mem::take(&mut self.attempts) + 1).min(2 * self.witnesses - 1)
     }
 
     fn is_complete(&self, cause: Cause, is_flapping: bool) -> bool {
@@ -125,6 +134,7 @@ impl Run {
                     Err(failure) => failure,
                 };
                 tried = Some(Instant::now());
+                series.attempts += 1;
             };
         }
         loop {
@@ -165,10 +175,10 @@ impl Run {
                     if series.witnesses == 0 {
                         series = Series::new();
                     }
-                    (series.witnesses, series.idle) = (series.witnesses + 1, 0);
+                    let attempts = series.add_witness();
                     series.has_own_witness |= woken == Woken::Due;
                     if !series.is_complete(failure.cause, is_flapping()) {
-                        for _ in 0..if failure.cause == Cause::Error { series.witnesses } else { 1 } {
+                        for _ in 0..if failure.cause == Cause::Error { attempts } else { 1 } {
                             try_oldest!();
                         }
                         self.find_next_witness(&mut lookahead, progress).await?;
@@ -307,5 +317,23 @@ impl Run {
             }
         }
         *asked = Some(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_attempts_between_witnesses_grow_whichever_witnesses_are_delayed() {
+        for delayed in 0..1_u32 << 5 {
+            let mut series = Series::new();
+            let attempts = (0..5).map(|witness| {
+                series.attempts = series.add_witness() + ((delayed >> witness) & 1);
+                series.attempts
+            });
+            let attempts: Vec<u32> = attempts.collect();
+            assert!(attempts.is_sorted_by(|earlier, later| earlier < later), "{attempts:?}");
+        }
     }
 }
