@@ -82,7 +82,7 @@ impl Metrics {
 
     /// The gauges that have no labels, by name.
     pub fn gauges(&self) -> BTreeMap<String, f64> {
-        gauges_of(&self.render())
+        gauges_of(&self.handle.render())
     }
 }
 

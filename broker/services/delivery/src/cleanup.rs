@@ -3,6 +3,7 @@
 //! Invariant: the partition is listed before the setting is confirmed and read. A node whose settings are behind therefore never
 //! mistakes a new endpoint for a deleted endpoint.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use fleetline_devices::Condition;
 use fleetline_hub::cluster::Cluster;
 use fleetline_hub::settings::HubSettings;
 use fleetline_hub::stream::HubError;
-use fleetline_routes::setting::{ROUTING, Routing};
+use fleetline_routes::setting::ROUTING;
 use fleetline_runtime::cursor::{Checkpoint, CursorStore};
 use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::{Codec, Table};
@@ -49,29 +50,32 @@ async fn clean(
     Ok(())
 }
 
-/// The setting without its routes. A setting that can't be parsed is an error, and not a setting without endpoints.
-fn endpoints_of(settings: &HubSettings) -> Result<Routing, HubError> {
+/// The generation of each endpoint, by its name.
+type Generations = BTreeMap<String, u64>;
+
+/// A setting that can't be parsed is an error, and not a setting without endpoints.
+fn endpoints_of(settings: &HubSettings) -> Result<Generations, HubError> {
     let unreadable = || HubError::Internal("the setting routing can't be parsed".to_owned());
-    let endpoints = settings.try_get(&ROUTING).ok_or_else(unreadable)?.endpoints.clone();
-    Ok(Routing { endpoints, ..Routing::default() })
+    let endpoints = &settings.try_get(&ROUTING).ok_or_else(unreadable)?.endpoints;
+    Ok(endpoints.iter().map(|(name, endpoint)| (name.clone(), endpoint.generation)).collect())
 }
 
-fn known_routing(cluster: &dyn Cluster) -> Result<Routing, HubError> {
+fn known_endpoints(cluster: &dyn Cluster) -> Result<Generations, HubError> {
     endpoints_of(&cluster.devices().settings())
 }
 
 /// Whether something is unused. If it seems so, the setting is confirmed first.
 async fn is_unused(
     cluster: &dyn Cluster,
-    routing: &mut Routing,
-    is_used: impl Fn(&Routing) -> bool,
+    known: &mut Generations,
+    is_used: impl Fn(&Generations) -> bool,
 ) -> Result<bool, HubError> {
-    if is_used(routing) {
+    if is_used(known) {
         return Ok(false);
     }
     let latest = cluster.latest_settings().await?;
-    *routing = endpoints_of(&latest)?;
-    Ok(!is_used(routing))
+    *known = endpoints_of(&latest)?;
+    Ok(!is_used(known))
 }
 
 async fn forget_checkpoints(
@@ -79,12 +83,12 @@ async fn forget_checkpoints(
     partition: PartitionId,
     term: Term,
 ) -> Result<(), HubError> {
-    let mut routing = known_routing(cluster)?;
+    let mut known = known_endpoints(cluster)?;
     for group in cluster.hub().group_list(partition).await? {
-        let is_used = |routing: &Routing| {
-            routing.endpoints.iter().any(|(name, endpoint)| group_name(name, endpoint.generation) == group)
+        let is_used = |known: &Generations| {
+            known.iter().any(|(name, generation)| group_name(name, *generation) == group)
         };
-        if group.starts_with(GROUP_PREFIX) && is_unused(cluster, &mut routing, is_used).await? {
+        if group.starts_with(GROUP_PREFIX) && is_unused(cluster, &mut known, is_used).await? {
             let mut checkpoint = Checkpoint::new(cluster, &group, partition, term);
             checkpoint.load().await?;
             checkpoint.forget(&*cluster.devices()).await?;
@@ -94,8 +98,8 @@ async fn forget_checkpoints(
 }
 
 /// An owner of an unknown kind counts as existing, because a later release may run it.
-fn exists(routing: &Routing, kinds: &[Arc<OwnerKind>], owner: &str) -> bool {
-    let Some((kind, name)) = split_name(owner) else { return routing.endpoints.contains_key(owner) };
+fn exists(known: &Generations, kinds: &[Arc<OwnerKind>], owner: &str) -> bool {
+    let Some((kind, name)) = split_name(owner) else { return known.contains_key(owner) };
     let owners = kinds.iter().find(|owners| owners.kind == kind);
     owners.is_none_or(|owners| (owners.existing)().keeps(name))
 }
@@ -108,7 +112,7 @@ async fn delete_documents(
     table: Table<Bytes>,
 ) -> Result<(), HubError> {
     let devices = cluster.devices();
-    let mut routing = known_routing(cluster)?;
+    let mut known = known_endpoints(cluster)?;
     let mut from = String::new();
     loop {
         let mut scan = table.scan(&*devices, partition, "").starting_at(&from).page_size(1);
@@ -118,13 +122,13 @@ async fn delete_documents(
             first.key.split_once('/').map_or((&*first.key, false), |(name, _)| (name, true));
         // In ASCII, the digit 0 follows the slash, so this skips the endpoint's other documents.
         from = if has_more { format!("{endpoint}0") } else { format!("{endpoint}\0") };
-        let is_used = |routing: &Routing| exists(routing, kinds, endpoint);
-        if is_used(&routing) {
+        let is_used = |known: &Generations| exists(known, kinds, endpoint);
+        if is_used(&known) {
             continue;
         }
         let mut scan = table.scan(&*devices, partition, endpoint);
         while let Some(page) = scan.next_page().await.map_err(hub_error)? {
-            if !is_unused(cluster, &mut routing, is_used).await? {
+            if !is_unused(cluster, &mut known, is_used).await? {
                 break;
             }
             for entry in page {

@@ -4,40 +4,40 @@
 //! it is behind or failing, each step reads a page and selects its outputs. The [`Courier`] gets the outputs, and says where the cursor
 //! goes. The follower drops its records before it waits, and reads them again afterwards.
 //!
-//! A node has thousands of followers, so everything but their rest is in a boxed future.
+//! A node has thousands of followers, so everything but their rest is in a boxed future. Until its first output, a follower has
+//! no courier (`start`).
 //!
 //! From its first delivery on, the follower counts as an open call. When calls are paused, it stores its progress and waits.
+
+mod start;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::periodic;
 use fleetline_hub::stream::{Hub, HubError};
-use fleetline_runtime::cursor::{Checkpoint, Cursor, Start};
+use fleetline_runtime::cursor::{Checkpoint, Cursor};
 use fleetline_runtime::open_calls::{CallGate, OpenCall};
 use fleetline_runtime::page::Page;
 use fleetline_runtime::retry::Retry;
-use fleetline_types::{Offset, PartitionId, Term};
+use fleetline_types::{Offset, PartitionId};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use self::start::Pair;
 use crate::active_endpoint::{ActiveEndpoint, Pipeline, Plan, Target};
 use crate::courier::{Courier, Turn, Wait};
 use crate::destination::OwnFollower;
 use crate::failure::Failure;
-use crate::handover::HandoverStore;
 use crate::owner::Outputs;
-use crate::parked::takeover::take_over;
-use crate::partitions::group_name;
 use crate::progress::PartitionProgress;
 use crate::route_matching::Selector;
 use crate::route_owner::RouteOwner;
 use crate::route_versions::reader::Reader;
 use crate::shared_reader::{
-    Dismissal, IDLE_READ_TIMEOUT, Member, Membership, Place, READ_BYTES, SharedReader,
+    Dismissal, IDLE_READ_TIMEOUT, Member, Membership, Place, READ_BYTES, Receiver, SharedReader,
 };
 use crate::source::Source;
 
@@ -45,8 +45,6 @@ use crate::source::Source;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often it is saved while no record matches.
 const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// How often a follower that waits for its start time reads the hub's clock, which can jump.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The pauses after errors of the hub itself.
 const HUB_RETRY: Retry = Retry::backoff(Duration::from_millis(100), Duration::from_secs(10));
 /// After this many attempts to load the checkpoint, the endpoint counts as failing. A change of leader causes fewer.
@@ -54,8 +52,19 @@ const FAILED_STARTS_MAX: u32 = 8;
 
 /// Follows a partition and resends its parked messages, until it is cancelled.
 pub(crate) fn run(endpoint: Arc<ActiveEndpoint>, shared: Arc<SharedReader>) -> BoxFuture<'static, ()> {
-    let (partition, term) = (shared.history.partition, shared.history.term);
-    let reader = endpoint.reader(shared.history.clone());
+    let pair = Pair { reader: endpoint.reader(shared.history.clone()), endpoint, shared };
+    async move {
+        let mut cursor = None;
+        let counted = pair.wait_for_work(&mut cursor).await;
+        Box::pin(work(pair, &mut cursor, counted)).await;
+    }
+    .boxed()
+}
+
+/// Continues with a courier, and never returns.
+async fn work(pair: Pair, cursor: &mut Option<Cursor<Checkpoint>>, counted: Offset) {
+    let (partition, term) = (pair.shared.history.partition, pair.shared.history.term);
+    let (endpoint, reader) = (pair.endpoint.clone(), pair.reader.clone());
     let owner = RouteOwner { endpoint: endpoint.clone(), partition, reader: reader.clone(), term };
     let gate = endpoint.cluster.open_calls().of_leader(partition, term);
     let courier = Courier::of_endpoint(
@@ -70,36 +79,29 @@ pub(crate) fn run(endpoint: Arc<ActiveEndpoint>, shared: Arc<SharedReader>) -> B
     let mut wakeups = endpoint.outbox.wakeups.subscribe();
     let mut follower = Follower {
         hub: endpoint.cluster.hub(),
-        devices: endpoint.cluster.devices(),
+        pair,
         endpoint,
         partition,
         reader,
-        shared,
-        term,
         progress: courier.parking.progress.clone(),
         courier,
         gate,
         open: None,
-        counted: Offset(0),
+        counted,
         moved_at: Instant::now(),
         unconfirmed_plan: None,
+        is_loaded: false,
         may_rest: false,
-        has_read: false,
     };
-    async move {
-        tokio::join!(biased; follower.run(&mut wakeups), resending);
-    }
-    .boxed()
+    tokio::join!(biased; follower.run(cursor, &mut wakeups), resending);
 }
 
 struct Follower {
+    pair: Pair,
     endpoint: Arc<ActiveEndpoint>,
     hub: Arc<dyn Hub>,
-    devices: Arc<dyn DeviceHub>,
     partition: PartitionId,
     reader: Arc<Reader>,
-    shared: Arc<SharedReader>,
-    term: Term,
     progress: Arc<PartitionProgress>,
     courier: Courier,
     gate: CallGate,
@@ -113,18 +115,17 @@ struct Follower {
     unconfirmed_plan: Option<Arc<Plan>>,
     /// Whether the next records are left to the shared reader.
     may_rest: bool,
-    /// Whether it has been at the end of the log since the cursor was loaded.
-    has_read: bool,
+    /// Whether the courier has what earlier leaders have left.
+    is_loaded: bool,
 }
 
 impl Follower {
-    async fn run(&mut self, wakeups: &mut watch::Receiver<()>) {
-        let mut cursor = None;
+    async fn run(&mut self, cursor: &mut Option<Cursor<Checkpoint>>, wakeups: &mut watch::Receiver<()>) {
         let mut retry = HUB_RETRY;
         let mut failed_starts = 0;
         let mut turn = Turn::default();
         loop {
-            turn = match self.advance(&mut cursor, turn, wakeups).await {
+            turn = match self.advance(cursor, turn, wakeups).await {
                 Ok(wait) => {
                     retry.reset();
                     failed_starts = 0;
@@ -132,11 +133,10 @@ impl Follower {
                 }
                 Err(error) => {
                     if matches!(error, HubError::Fenced { .. } | HubError::NotFound(_)) {
-                        (cursor, self.open) = (None, None);
+                        (*cursor, self.open, self.is_loaded) = (None, None, false);
                     }
                     let (endpoint, partition) = (&*self.endpoint.name, self.partition.0);
-                    failed_starts =
-                        if cursor.is_none() { FAILED_STARTS_MAX.min(failed_starts + 1) } else { 0 };
+                    failed_starts = if self.is_loaded { 0 } else { FAILED_STARTS_MAX.min(failed_starts + 1) };
                     if failed_starts == FAILED_STARTS_MAX {
                         let reason =
                             format!("the checkpoint in partition {partition} can't be loaded: {error}");
@@ -149,67 +149,14 @@ impl Follower {
         }
     }
 
-    fn group(&self) -> String {
-        group_name(&self.endpoint.name, self.endpoint.generation)
-    }
-
-    fn checkpoint(&self) -> Checkpoint {
-        Checkpoint::new(&*self.endpoint.cluster, &self.group(), self.partition, self.term)
-    }
-
-    fn handover(&self) -> HandoverStore<'_> {
-        let ActiveEndpoint { name, generation, .. } = &*self.endpoint;
-        HandoverStore {
-            devices: &*self.devices,
-            partition: self.partition,
-            endpoint: name,
-            generation: *generation,
-        }
-    }
-
-    /// Loads the cursor, and what earlier leaders have left. A wait for the control group or for the start takes no turn.
-    async fn load(&self) -> Result<Cursor<Checkpoint>, HubError> {
-        let cluster = &*self.endpoint.cluster;
-        let turn = self.shared.chores.acquire().await;
-        let is_new = self.hub.checkpoint_read(self.partition, &self.group()).await?.next.is_none();
-        drop(turn);
-        // A node that was down or frozen may lack a new route, and would pass that route's messages. While the control group
-        // is unavailable, deliveries continue with the known routes.
-        let refreshed = cluster.latest_settings().await;
-        let is_current = refreshed.is_ok() && self.endpoint.is_current();
-        if is_new {
-            // The checkpoint may have been deleted with a generation whose end this node hasn't learned yet.
-            refreshed?;
-            if !is_current {
-                return Err(HubError::NotFound(format!("the consumer group {}", self.group())));
-            }
-        }
-        let created_version = self.endpoint.created_version.unwrap_or(0);
-        let confirm =
-            async { is_current && cluster.latest_settings().await.is_ok() && self.endpoint.is_current() };
-        let mut turn = self.shared.chores.acquire().await;
-        Box::pin(take_over(&*self.devices, self.partition, &self.endpoint.name, created_version, confirm))
-            .await?;
-        if is_new && self.time_to_start().is_some() {
-            drop(turn);
-            while let Some(left) = self.time_to_start() {
-                sleep(left.min(CLOCK_CHECK_INTERVAL)).await;
-            }
-            turn = self.shared.chores.acquire().await;
-        }
-        let cursor = Box::pin(Cursor::open(cluster, self.checkpoint(), self.endpoint.start)).await?;
-        Box::pin(self.courier.load()).await?;
-        self.courier.add_finished(Box::pin(self.handover().load(cursor.next)).await?);
-        drop(turn);
+    /// Loads what earlier leaders have left.
+    async fn load(&mut self, checkpoint: Offset) -> Result<(), HubError> {
+        self.courier.load().await?;
+        self.courier.add_finished(self.pair.handover().load(checkpoint).await?);
         self.progress.recovered();
-        Ok(cursor)
-    }
-
-    /// A time in the future would resolve to the end of the log, so the endpoint would get the messages before that time.
-    fn time_to_start(&self) -> Option<Duration> {
-        let Start::At(start) = self.endpoint.start else { return None };
-        Some(Duration::from_millis(start.0.saturating_sub(self.devices.now_ms())))
-            .filter(|left| !left.is_zero())
+        // A step comes first, because the scheduler needs its claim.
+        (self.is_loaded, self.may_rest) = (true, false);
+        Ok(())
     }
 
     /// Loads and saves the cursor as needed, and then rests or does one step.
@@ -220,12 +167,14 @@ impl Follower {
         wakeups: &mut watch::Receiver<()>,
     ) -> Result<Wait, HubError> {
         if slot.is_none() {
-            *slot = Some(Box::pin(self.load()).await?);
-            // The scheduler needs the claim that a step makes.
-            (self.may_rest, self.has_read) = (self.courier.parked().is_empty(), false);
+            self.is_loaded = false;
+            *slot = Some(Box::pin(self.pair.load_cursor()).await?);
         }
         let Some(cursor) = slot.as_mut() else { return Ok(Wait::Nothing) };
         self.courier.move_to(cursor.next);
+        if !self.is_loaded {
+            Box::pin(self.load(cursor.next)).await?;
+        }
         if self.gate.is_paused() {
             drop(turn);
             Box::pin(self.finish_calls(cursor)).await?;
@@ -271,11 +220,14 @@ impl Follower {
             self.endpoint.clone(),
             plan.clone(),
             self.reader.clone(),
-            self.courier.parking.clone(),
-            self.courier.wanted_outputs(),
+            self.progress.clone(),
+            Some(Receiver {
+                parking: self.courier.parking.clone(),
+                outputs_max: self.courier.wanted_outputs(),
+            }),
             Place { next: cursor.next, save_limit: cursor.save_limit(), counted: self.counted },
         );
-        let membership = self.shared.join(member, self.has_read);
+        let membership = self.pair.shared.join(member);
         let (gate, has_open_call) = (self.gate.clone(), self.open.is_some());
         let error = tokio::select! {
             biased;
@@ -303,7 +255,7 @@ impl Follower {
 
     /// Saves the checkpoint while the shared reader moves it. Returns only after an error.
     async fn keep_saved(&mut self, cursor: &mut Cursor<Checkpoint>, membership: &Membership) -> HubError {
-        let shared = self.shared.clone();
+        let shared = self.pair.shared.clone();
         loop {
             self.save_in(cursor).map_or_else(|| periodic::tick(IDLE_SAVE_INTERVAL), sleep).await;
             let _turn = if self.courier.has_delivered { None } else { shared.chores.acquire().await.ok() };
@@ -330,7 +282,7 @@ impl Follower {
         tokio::select! {
             biased;
             () = self.endpoint.replaced(plan) => {}
-            () = follower.follow(source, self.checkpoint()) => sleep(SAVE_INTERVAL).await,
+            () = follower.follow(source, self.pair.checkpoint()) => sleep(SAVE_INTERVAL).await,
         }
         Ok(())
     }
@@ -350,7 +302,7 @@ impl Follower {
         if !delivered.is_empty() {
             let mut finished = self.courier.finished();
             finished.extend(delivered);
-            self.handover().save(cursor.next, finished).await?;
+            self.pair.handover().save(cursor.next, finished).await?;
         }
         self.open = None;
         Ok(())
@@ -360,7 +312,7 @@ impl Follower {
     async fn store_progress(&mut self, cursor: &mut Cursor<Checkpoint>) -> Result<(), HubError> {
         self.courier.end_search();
         self.save(cursor).await?;
-        self.handover().save(cursor.next, self.courier.finished()).await
+        self.pair.handover().save(cursor.next, self.courier.finished()).await
     }
 
     /// The time until the checkpoint is saved, if it has passed a delivery.
@@ -460,7 +412,6 @@ impl Follower {
         let wait = self.courier.deliver(outlet, outputs, turn).await;
         self.move_cursor(cursor, self.courier.next());
         self.may_rest = end == Some(cursor.next) && matches!(wait, Ok(Wait::Nothing | Wait::Time(_)));
-        self.has_read |= self.may_rest;
         // These waits can be long, so what was delivered before them is saved now.
         if (open_for.is_some() || matches!(wait, Ok(Wait::Pass(_)))) && self.courier.has_delivered {
             self.save(cursor).await?;

@@ -22,15 +22,17 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
 use fleetline_devices::after_restore::documents::Offsets;
+use fleetline_hub::devices::hub::DeviceHub;
 use fleetline_hub::stream::HubError;
 use fleetline_routes::{LEFT_OUT, Output, Scope};
+use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::{Codec, Table};
 use fleetline_types::{Offset, PartitionId};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::index::{Cursor, Queue};
-pub(crate) use self::store::{Change, Parking, Sorted, delete_all};
+pub(crate) use self::store::{Change, Parking, Sorted, budget, delete_all};
 use crate::failure::{Failure, RETRY, printable};
 
 const CODEC: Codec<Parked> = Codec::json();
@@ -263,6 +265,24 @@ impl ParkedId {
     pub(crate) fn key(self, endpoint: &str) -> String {
         format!("{endpoint}/{:020}-{:07}", self.offset, self.index)
     }
+}
+
+/// Whether a partition has a backlog or a parked message whose key starts with `prefix`.
+pub(crate) async fn has_documents(
+    devices: &dyn DeviceHub,
+    partition: PartitionId,
+    prefix: &str,
+    needs_quorum: bool,
+) -> Result<bool, HubError> {
+    // Backlogs are read first, because a message enters its queue before it leaves its backlog.
+    for table in [backlog::BACKLOGS.raw(), PARKED.raw()] {
+        let scan = table.scan(devices, partition, prefix).page_size(1);
+        let mut scan = if needs_quorum { scan } else { scan.unconfirmed() };
+        if scan.next_page().await.map_err(hub_error)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The start of the keys of an endpoint's documents.

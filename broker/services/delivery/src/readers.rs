@@ -13,8 +13,7 @@ use fleetline_runtime::documents::hub_error;
 use fleetline_runtime::readers::{Reader, ReaderKind, Readers, SettingChange};
 use fleetline_types::{Offset, PartitionId, TimestampMs};
 
-use crate::parked::PARKED;
-use crate::parked::backlog::BACKLOGS;
+use crate::parked::has_documents;
 use crate::partitions::group_name;
 use crate::route_versions::index::{INDEX, INDEX_KEY};
 use crate::service::Delivery;
@@ -30,18 +29,6 @@ impl Delivery {
             positions.extend(next.map(|next| (endpoint.name.to_string(), Offset(next))));
         }
         positions
-    }
-
-    /// Whether any owner has a backlog or a parked message in a partition. No quorum confirms the result.
-    async fn has_parked(&self, partition: PartitionId) -> Result<bool, HubError> {
-        // Backlogs are read first, because a message enters its queue before it leaves its backlog.
-        for table in [BACKLOGS.raw(), PARKED.raw()] {
-            let mut scan = table.scan(&*self.devices, partition, "").page_size(1).unconfirmed();
-            if scan.next_page().await.map_err(hub_error)?.is_some_and(|page| !page.is_empty()) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 }
 
@@ -85,7 +72,7 @@ impl Readers for Delivery {
             return Ok(Vec::new());
         }
         let running = self.running_positions(partition);
-        let has_parked = self.has_parked(partition).await?;
+        let has_parked = has_documents(&*self.devices, partition, "", false).await?;
         let mut readers = Vec::new();
         for (name, endpoint) in &routing.endpoints {
             if !routed.contains(name) {

@@ -74,7 +74,7 @@ pub(crate) struct History {
     /// Held while the index is read or written.
     updating: tokio::sync::Mutex<()>,
     /// Notified when the index lists other endpoints.
-    changes: watch::Sender<()>,
+    pub(crate) changes: watch::Sender<()>,
 }
 
 impl History {
@@ -84,7 +84,6 @@ impl History {
         partition: PartitionId,
         origin: Origin,
         term: Term,
-        changes: watch::Sender<()>,
     ) -> Arc<History> {
         let (devices, state, updating) = (cluster.devices(), Mutex::default(), tokio::sync::Mutex::new(()));
         let births = (origin == Origin::Topics).then(|| Births::new(cluster.clone(), partition, term));
@@ -98,7 +97,7 @@ impl History {
             births,
             state,
             updating,
-            changes,
+            changes: watch::Sender::new(()),
         })
     }
 

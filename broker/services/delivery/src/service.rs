@@ -15,7 +15,7 @@ use fleetline_hub::memory_pool::{Account, Purpose};
 use fleetline_routes::FALLBACK_ROUTE;
 use fleetline_routes::setting::{ROUTING, Route};
 use fleetline_runtime::health::{Description, Finding, Outages};
-use fleetline_runtime::leader::{leading_term, supervise_on, wait_for};
+use fleetline_runtime::leader::{leading_term, supervise, supervise_on, wait_for};
 use fleetline_runtime::readers::Readers;
 use fleetline_runtime::rpc::{Method, Router};
 use fleetline_runtime::{Codec, Service};
@@ -24,7 +24,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics::gauge;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
 use crate::active_endpoint::{ActiveEndpoint, Opener};
 use crate::api::ResourceManager;
@@ -59,7 +59,7 @@ const CONCURRENT_TESTS: usize = 2;
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum TaskKey {
     Prepare(Arc<str>),
-    Follow(PartitionId, Arc<str>),
+    Follow(PartitionId),
     Clean(PartitionId),
     Record(PartitionId),
     Read(PartitionId),
@@ -69,7 +69,8 @@ enum TaskKey {
 #[derive(Clone, PartialEq)]
 enum Task {
     Prepare(Arc<ActiveEndpoint>),
-    Follow(Arc<ActiveEndpoint>, Arc<SharedReader>),
+    /// Supervises the followers of a partition.
+    Follow(Arc<SharedReader>),
     Record(Arc<SharedReader>),
     Read(Arc<SharedReader>),
     /// The last two values change whenever an endpoint or another owner is removed.
@@ -91,8 +92,6 @@ pub struct Delivery {
     shared_readers: Mutex<BTreeMap<PartitionId, Arc<SharedReader>>>,
     backlog_reads: Arc<Semaphore>,
     parsed_routes: Arc<ParsedRoutes>,
-    /// Notified when a history lists other endpoints.
-    history_changes: watch::Sender<()>,
     history_outages: Arc<Outages>,
     birth_outages: Arc<Outages>,
     full_streams: Mutex<Vec<String>>,
@@ -124,7 +123,6 @@ impl Delivery {
             shared_readers: Mutex::default(),
             backlog_reads: Arc::new(Semaphore::new(BACKLOG_READS)),
             parsed_routes: Arc::default(),
-            history_changes: watch::Sender::new(()),
             history_outages: Arc::new(Outages::new("route-history-failing", |partition, reason| {
                 let what = format!("the routes of partition {partition} can't be recorded: {reason}");
                 Description::new(
@@ -271,33 +269,49 @@ impl Delivery {
             }
             let known = previous.remove(&partition).filter(|known| known.history.term == term);
             let shared = known.unwrap_or_else(|| {
-                let (parsed, changes) = (self.parsed_routes.clone(), self.history_changes.clone());
-                let history =
-                    History::new(self.cluster.clone(), parsed, partition, origin.clone(), term, changes);
+                let parsed = self.parsed_routes.clone();
+                let history = History::new(self.cluster.clone(), parsed, partition, origin, term);
                 SharedReader::new(self.cluster.clone(), history, self.backlog_reads.clone())
             });
             readers.insert(partition, shared.clone());
             tasks.insert(TaskKey::Record(partition), Task::Record(shared.clone()));
             tasks.insert(TaskKey::Read(partition), Task::Read(shared.clone()));
-            let index = shared.history.index();
-            for endpoint in endpoints.iter() {
-                let is_listed = index.listing(&endpoint.name, endpoint.generation).is_some();
-                if is_listed {
-                    endpoint.mark_started();
-                }
-                if is_listed || partitions::is_followed(settings.get(&ROUTING), &endpoint.name, &origin) {
-                    let task = Task::Follow(endpoint.clone(), shared.clone());
-                    tasks.insert(TaskKey::Follow(partition, endpoint.name.clone()), task);
-                }
-            }
+            tasks.insert(TaskKey::Follow(partition), Task::Follow(shared));
         }
         tasks
     }
 
-    fn start(&self, task: Task) -> BoxFuture<'static, ()> {
+    /// The endpoints that follow the partition of a history.
+    fn followed_by(&self, history: &History) -> BTreeMap<Arc<str>, Arc<ActiveEndpoint>> {
+        let (settings, index) = (self.devices.settings(), history.index());
+        let mut following = BTreeMap::new();
+        for endpoint in self.active() {
+            let is_listed = index.listing(&endpoint.name, endpoint.generation).is_some();
+            if is_listed {
+                endpoint.mark_started();
+            }
+            if is_listed || partitions::is_followed(settings.get(&ROUTING), &endpoint.name, &history.origin) {
+                following.insert(endpoint.name.clone(), endpoint);
+            }
+        }
+        following
+    }
+
+    fn start(self: &Arc<Self>, task: Task) -> BoxFuture<'static, ()> {
         match task {
             Task::Prepare(endpoint) => async move { endpoint.keep_prepared().await }.boxed(),
-            Task::Follow(endpoint, shared) => follower::run(endpoint, shared),
+            Task::Follow(shared) => {
+                let delivery = self.clone();
+                async move {
+                    let (changes, wanted) =
+                        (shared.history.changes.subscribe(), || delivery.followed_by(&shared.history));
+                    supervise_on(&*delivery.cluster, changes, wanted, |_, endpoint| {
+                        follower::run(endpoint.clone(), shared.clone())
+                    })
+                    .await;
+                }
+                .boxed()
+            }
             Task::Read(shared) => async move { shared.run().await }.boxed(),
             Task::Record(shared) => {
                 let history = shared.history.clone();
@@ -343,9 +357,7 @@ impl Delivery {
 #[async_trait]
 impl Service for Delivery {
     async fn run(self: Arc<Self>) {
-        let changes = self.history_changes.subscribe();
-        let tasks =
-            supervise_on(&*self.cluster, changes, || self.wanted_tasks(), |_, task| self.start(task.clone()));
+        let tasks = supervise(&*self.cluster, || self.wanted_tasks(), |_, task| self.start(task.clone()));
         tokio::select! {
             biased;
             () = tasks => {}

@@ -30,6 +30,7 @@ use crate::active_endpoint::{ActiveEndpoint, Plan, Target};
 use crate::owner::Outputs;
 use crate::owner_name::reader_id;
 use crate::parked::Parking;
+use crate::progress::PartitionProgress;
 use crate::route_matching::{Part, Selection, Selector, select_together};
 use crate::route_versions::History;
 use crate::route_versions::reader::{Reader, Span};
@@ -54,6 +55,19 @@ pub(crate) struct Place {
     pub(crate) save_limit: Option<Offset>,
     /// The records before this offset are in the counts of the routes.
     pub(crate) counted: Offset,
+}
+
+impl Place {
+    /// The first record that may have to be evaluated again.
+    pub(crate) fn confirmed(self) -> Offset {
+        self.save_limit.map_or(self.next, |limit| limit.min(self.next))
+    }
+}
+
+/// The courier that takes the outputs of a member.
+pub(crate) struct Receiver {
+    pub(crate) parking: Arc<Parking>,
+    pub(crate) outputs_max: usize,
 }
 
 /// Why a membership has ended.
@@ -86,9 +100,9 @@ pub(crate) struct Member {
     endpoint: Arc<ActiveEndpoint>,
     plan: Arc<Plan>,
     reader: Arc<Reader>,
-    parking: Arc<Parking>,
-    /// The most outputs that its follower can use.
-    outputs_max: usize,
+    progress: Arc<PartitionProgress>,
+    /// `None` for a follower that has just started. It reads the page with its first outputs again.
+    receiver: Option<Receiver>,
     state: Mutex<State>,
     dismissed: Notify,
 }
@@ -98,13 +112,13 @@ impl Member {
         endpoint: Arc<ActiveEndpoint>,
         plan: Arc<Plan>,
         reader: Arc<Reader>,
-        parking: Arc<Parking>,
-        outputs_max: usize,
+        progress: Arc<PartitionProgress>,
+        receiver: Option<Receiver>,
         place: Place,
     ) -> Arc<Member> {
         let state =
             Mutex::new(State { place, lane: Lane::Backlog, served_at: Instant::now(), dismissal: None });
-        Arc::new(Member { endpoint, plan, reader, parking, outputs_max, state, dismissed: Notify::new() })
+        Arc::new(Member { endpoint, plan, reader, progress, receiver, state, dismissed: Notify::new() })
     }
 
     /// Its place, if it is still in this lane.
@@ -127,10 +141,10 @@ impl Member {
     /// Counts a selection from the member's place on, and hands its outputs over or passes its records.
     fn apply(&self, page: &Page, is_confirmed: bool, selection: Selection) {
         let has_outputs = !selection.outputs.is_empty();
-        if has_outputs
-            && self.plan.pipeline.as_ref().is_ok_and(|found| matches!(found.target, Target::Own(..)))
-        {
-            // Its own follower reads and counts these records again.
+        let has_own_follower =
+            self.plan.pipeline.as_ref().is_ok_and(|found| matches!(found.target, Target::Own(..)));
+        if has_outputs && (self.receiver.is_none() || has_own_follower) {
+            // The follower reads and counts these records again.
             return self.dismiss(Dismissal::Alone);
         }
         let state = &mut *self.state.lock();
@@ -140,7 +154,7 @@ impl Member {
         let place = &mut state.place;
         place.save_limit = (!is_confirmed).then_some(place.save_limit.unwrap_or(place.next));
         if selection.matched + selection.unmatched > 0 {
-            self.parking.progress.count(&selection);
+            self.progress.count(&selection);
             place.counted = place.counted.max(selection.counted_until());
         }
         if has_outputs {
@@ -148,8 +162,10 @@ impl Member {
         } else {
             let next = selection.next;
             place.next = next;
-            self.parking.progress.advanced(next);
-            self.parking.pass(place.save_limit.map_or(next, |limit| limit.min(next)));
+            self.progress.advanced(next);
+            if let Some(receiver) = &self.receiver {
+                receiver.parking.pass(place.confirmed());
+            }
             self.reader.windows.release(next);
             state.lane = if page.lag_from(next) == 0 { Lane::End } else { Lane::Backlog };
             state.served_at = Instant::now();
@@ -234,12 +250,12 @@ impl SharedReader {
         })
     }
 
-    /// Adds a member. `has_read` says whether its follower has been at the end of the log since it has loaded its checkpoint.
-    pub(crate) fn join(self: &Arc<Self>, member: Arc<Member>, has_read: bool) -> Membership {
+    /// Adds a member. A follower that has just started counts as behind, because its records may not be in memory.
+    pub(crate) fn join(self: &Arc<Self>, member: Arc<Member>) -> Membership {
         let end = *self.end.lock();
         let lane = {
             let mut state = member.state.lock();
-            if has_read && state.place.next.plus(NEAR_RECORDS) >= end {
+            if member.receiver.is_some() && state.place.next.plus(NEAR_RECORDS) >= end {
                 state.lane = Lane::End;
             }
             state.lane
@@ -370,7 +386,7 @@ impl SharedReader {
         let mut parts = Vec::with_capacity(routed.len());
         for (member, place, rules, span) in &routed {
             let selector = Selector {
-                outputs_max: member.outputs_max,
+                outputs_max: member.receiver.as_ref().map_or(1, |receiver| receiver.outputs_max),
                 count_from: place.counted,
                 ..Selector::of(&member.reader, rules)
             };

@@ -612,7 +612,7 @@ impl Parking {
 }
 
 /// The bytes of dead letters and copied messages that one owner can have in a partition.
-fn budget(cluster: &dyn Cluster, partition: PartitionId) -> u64 {
+pub(crate) fn budget(cluster: &dyn Cluster, partition: PartitionId) -> u64 {
     let settings = cluster.devices().settings();
     let stream = settings.streams().iter().find(|stream| stream.partition_ids().any(|id| id == partition));
     let own_bytes = stream.and_then(|stream| stream.retention.bytes);

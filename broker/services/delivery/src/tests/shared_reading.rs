@@ -146,14 +146,16 @@ async fn a_message_is_decoded_once_for_all_endpoints_that_it_matches() {
         move |_: Context, _: &EndpointKind| -> Result<Sink, String> { Ok(Sink::Batches(opened.clone())) };
     let world = World::with_opener(memory_hub(1, 1), 1, DeliveryOptions::default(), Arc::new(opener));
     world.configure(many(5, |_| json!({ "decode": "cbor" })));
-    for round in 1..=3 {
+    for round in 1..=4 {
         sleep(Duration::from_secs(1)).await;
         // The text `x` in CBOR.
         send(&world.hub, "d", "ax");
         until(async || collector.0.lock().len() == 5 * round).await;
     }
+    // Each follower has read its first output by itself.
     let outputs = collector.0.lock();
-    let mut texts: Vec<_> = outputs.iter().map(|output| output.decoded.as_ref().unwrap().as_ptr()).collect();
+    let mut texts: Vec<_> =
+        outputs[5..].iter().map(|output| output.decoded.as_ref().unwrap().as_ptr()).collect();
     texts.dedup();
     assert_eq!(texts.len(), 3);
 }
