@@ -140,9 +140,11 @@ async fn a_refusal_reaches_a_client_that_is_still_sending() {
     let sized = format!("content-length: {}\r\n\r\n{body}", body.len());
     let chunked = format!("transfer-encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len());
     let owner = world.policy("iothubowner");
-    for (path, login, status) in
-        [(ALARMS, owner.as_str(), 413), ("/devices/d", owner.as_str(), 413), (ALARMS, "accept: */*", 401)]
-    {
+    for (path, login, status) in [
+        (ALARMS, owner.as_str(), 413),
+        ("/devices/d?api-version=2021-04-12", owner.as_str(), 413),
+        (ALARMS, "accept: */*", 401),
+    ] {
         for rest in [&sized, &chunked] {
             let mut client = world.connect();
             let request = format!("PUT {path} HTTP/1.1\r\nhost: hub.example\r\n{login}\r\n{rest}");
