@@ -42,7 +42,7 @@ const SLOT_LIFETIME: Duration = Duration::from_millis(50);
 /// The kinds of calls. They take turns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Attempt {
-    /// These outputs haven't failed before. Only such a call lowers the limit.
+    /// These outputs haven't failed before. Only such a call lowers a limit that was found.
     First,
     /// The repeat of a failed call, or a try of another sender. A refusal pauses the other calls.
     Repeat,
@@ -119,8 +119,9 @@ impl State {
         }
         let refusal = self.ask.refusal.get_or_insert_default();
         refusal.retry_after = refusal.retry_after.max(retry_after);
+        refusal.epoch = refusal.epoch.max(permit.epoch);
         if permit.attempt == Attempt::First {
-            refusal.epoch = refusal.epoch.max(permit.epoch);
+            refusal.is_first_attempt = true;
             self.window.scale(0.5);
         }
         self.is_throttled = true;
@@ -349,7 +350,9 @@ impl Permit {
         let is_answered = matches!(outcome, Ok(()) | Err(Failure::Refused { .. }));
         state.failures = if is_answered { 0 } else { state.failures.saturating_add(1) };
         if is_answered {
-            let has_waiters = state.waiting != [0; 3];
+            // A call that waits for its start time needs no larger window.
+            let has_waiters =
+                state.waiting != [0; 3] && (!state.is_paced() || state.slots.len() >= state.wanted(now));
             state.window.succeeded(now, self.call, has_waiters);
             state.tokens.add(1);
             state.count(now, 1.0, 0.0);

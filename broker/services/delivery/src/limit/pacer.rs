@@ -17,7 +17,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// After this time without an accepted call, the ceiling is forgotten. It may have been the start of an outage.
 const IDLE: Duration = Duration::from_secs(8);
 /// If this many decreases in a row don't end the refusals, the rate is not their cause.
-const DECREASES_MAX: u32 = 6;
+const DECREASES_MAX: u32 = 8;
 
 /// A node's request for start times, with the outcomes since its previous request.
 #[derive(Default, Serialize, Deserialize)]
@@ -34,8 +34,10 @@ pub(crate) struct Ask {
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Refusal {
-    /// The [`Grant::epoch`] of a refused first attempt, or 0. Each rate is lowered only once.
+    /// The [`Grant::epoch`] of the refused call. Each rate is lowered only once.
     pub(super) epoch: u32,
+    /// A repeated call may be that of a failing sender. It ends the quick growth, but doesn't lower a ceiling.
+    pub(super) is_first_attempt: bool,
     pub(super) retry_after: Option<Duration>,
 }
 
@@ -139,7 +141,9 @@ impl Pacer {
             Some(rate) => {
                 self.accepted += f64::from(accepted);
                 // An outage says nothing about the rate.
-                let is_too_high = refusal.epoch == self.epoch && self.accepted > 0.0;
+                let is_too_high = refusal.epoch == self.epoch
+                    && self.accepted > 0.0
+                    && (refusal.is_first_attempt || (self.ceiling.is_none() && rate < 2.5 * recent + 1.0));
                 if is_too_high { self.lower(now, rate, recent) } else { rate }
             }
             None => {
@@ -158,17 +162,23 @@ impl Pacer {
     }
 
     fn lower(&mut self, now: Instant, rate: f64, recent: f64) -> f64 {
-        let (seconds, measured) = ((now - self.since).as_secs_f64(), rate.min(recent));
+        let mut measured = rate.min(recent);
         let (ceiling, is_certain) = match self.ceiling {
             // The count of the last second lags behind a rate that has grown quickly.
-            None if recent > 1.5 * self.first_rate + 1.0 => {
-                (measured.max((0.8 * rate).min(2.0 * recent)), false)
+            None if recent > 3.0 * self.first_rate + 1.0 && rate < 2.5 * recent => {
+                (measured.max(0.8 * rate), false)
             }
             None => (measured, true),
-            Some(_) if self.accepted < 20.0 => {
-                (measured.min(1.2 * self.accepted / seconds).max(0.75 * rate), false)
+            Some((ceiling, _)) if rate > ceiling => (measured.max(ceiling).max(0.8 * rate), true),
+            Some(_) => {
+                // A second is too short to count few calls. Below one call per second, the steps are small.
+                if self.accepted < 20.0 {
+                    let least = rate.min(1.0) * if self.accepted < 2.0 && rate < 0.95 { 0.9 } else { 1.0 };
+                    measured =
+                        measured.min(least.max(1.2 * self.accepted / (now - self.since).as_secs_f64()));
+                }
+                (measured.max(0.7 * rate), false)
             }
-            Some(_) => (measured.max(0.75 * rate), false),
         };
         // A large step may have gone too far, so it is checked sooner, unless calls are too rare for that.
         let hold_s = if is_certain || ceiling > 0.85 * rate || ceiling < 4.0 { 20.0 } else { 4.0 };
