@@ -195,7 +195,8 @@ async fn blocks() {
         .into_iter()
         .map(|meta: object_store::Result<object_store::ObjectMeta>| meta.unwrap().location.to_string())
         .collect();
-    assert_eq!(left, ["uploads/d/big"]);
+    assert_eq!(left[1..], ["uploads/d/big"]);
+    assert!(left[0].starts_with("properties/"), "the file's block list stays: {left:?}");
 }
 
 /// A client repeats its list if the response is lost. It may also replace, add or omit blocks.
