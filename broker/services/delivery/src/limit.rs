@@ -212,10 +212,11 @@ impl Limit {
         self.cluster.get_or_init(|| Arc::downgrade(cluster));
     }
 
-    /// Starts low for a new destination. `batch_time` is the time of a full batch at the endpoint's `rate`, or zero.
+    /// Starts with two open calls, so that a first call that hangs holds up nobody. `batch_time` is the time of a full batch at the endpoint's `rate`, or zero.
     pub(crate) fn configure(&self, open_max: usize, batch_time: Duration) {
         self.change(|state| {
-            (state.window.size, state.window.max, state.ask.cost) = (1.0, open_max.max(1), batch_time)
+            (state.window.size, state.window.max, state.ask.cost) =
+                (open_max.clamp(1, 2) as f64, open_max.max(1), batch_time)
         });
     }
 

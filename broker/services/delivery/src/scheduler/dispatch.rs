@@ -188,21 +188,15 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// Sends one output. If it can't be sent now, that is a failure too.
-    pub(super) async fn send_one(&self, output: &Output) -> Result<(), Failure> {
-        let mut lane = Lane::new(vec![output.clone()]);
-        self.send(&mut lane).await.map_err(|failed| failed.failure)?;
-        if lane.finished > 0 { Ok(()) } else { Err(Failure::endpoint("the endpoint is paused")) }
-    }
-
     /// Tries messages behind a message that keeps causing server errors, and returns the index of the first that succeeds.
     pub(super) async fn overtake(&self, later: &[Output]) -> Option<usize> {
         for (at, output) in later.iter().enumerate() {
             timeout(OVERTAKE_WAIT, self.scheduler.token(Some(u64::MAX))).await.ok()?;
-            match self.send_one(output).await {
-                Ok(()) => return Some(at),
+            let mut lane = Lane::new(vec![output.clone()]);
+            match self.send(&mut lane).await.map_err(|failed| failed.failure) {
+                Ok(()) if lane.finished > 0 => return Some(at),
                 Err(Failure::Refused { .. } | Failure::Suspect(_)) => {}
-                Err(_) => break,
+                _ => break,
             }
         }
         None

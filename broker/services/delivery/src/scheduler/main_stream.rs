@@ -17,7 +17,7 @@ use fleetline_runtime::retry::Retry;
 use fleetline_types::{Offset, Term};
 use futures::future::join_all;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Scheduler;
 use super::dispatch::{Dispatch, Failed, SUSPECT_FAILURES, Source};
@@ -30,6 +30,8 @@ use crate::parked::sender_of;
 
 /// If this many outputs of a record are left when a step ends, its sender is held. Each step would evaluate the record again.
 const LONG_RECORD_OUTPUTS: usize = 256;
+/// A success may be this partition's own witness, which makes the retry needless. The search gets this time to report it.
+const WITNESS_TIME: Duration = Duration::from_millis(50);
 
 /// The failures since the stream last made progress. Dropping this cancels the search.
 struct Stop {
@@ -70,7 +72,7 @@ impl Pause {
         if outbox.progress.accepted_ms() <= self.from_ms {
             tokio::select! {
                 biased;
-                () = outbox.progress.limit.accepted() => {}
+                () = outbox.progress.limit.accepted() => sleep(WITNESS_TIME).await,
                 () = turn => {}
             }
         }

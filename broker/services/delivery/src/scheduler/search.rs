@@ -15,15 +15,17 @@ use fleetline_types::Offset;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::dispatch::{Dispatch, OVERTAKERS_MAX, Source, overtakers};
+use super::dispatch::{Dispatch, Failed, OVERTAKERS_MAX, Source, overtakers};
+use super::lane::Lane;
 use super::{PAUSE, Scheduler};
 use crate::failure::{Failure, RETRY};
+use crate::limit::{Attempt, Permit};
 use crate::outlet::Outlet;
 use crate::parked::{sender_hash, sender_of};
 
 /// The most senders that a search remembers.
 const SENDERS_MAX: usize = 100_000;
-/// How much of the log is read for better candidates during the wait for one token.
+/// How much of the log is read for better candidates during the wait for one try.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 /// The longest time that a read waits for records.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -123,7 +125,7 @@ impl Scheduler {
         }
     }
 
-    /// Tries each sender once, as soon as there is a token.
+    /// Tries each sender once, as soon as the limit allows it.
     async fn try_each_sender(&self, mut scan: Scan, not_before: &Mutex<Instant>) -> u64 {
         loop {
             while scan.found.is_empty() {
@@ -134,15 +136,15 @@ impl Scheduler {
                 while bytes < READ_AHEAD_BYTES {
                     bytes += self.find_candidates(&mut scan, READ_TIMEOUT).await.unwrap_or(0);
                 }
-                std::future::pending::<()>().await;
+                std::future::pending().await
             };
-            tokio::select! {
+            let permit = tokio::select! {
                 biased;
-                () = self.token(Some(u64::MAX)) => {}
-                () = read_ahead => {}
-            }
+                permit = self.permit(u64::MAX) => permit,
+                never = read_ahead => never,
+            };
             let Some(candidate) = scan.choose() else { continue };
-            if let Some(offset) = self.try_sender(&mut scan, candidate, true, not_before).await {
+            if let Some(offset) = self.try_sender(&mut scan, candidate, permit, true, not_before).await {
                 return offset;
             }
         }
@@ -162,11 +164,18 @@ impl Scheduler {
                 scan = start();
                 continue;
             };
-            self.token(Some(0)).await;
-            if let Some(offset) = self.try_sender(&mut scan, candidate, false, not_before).await {
+            let permit = self.permit(0).await;
+            if let Some(offset) = self.try_sender(&mut scan, candidate, permit, false, not_before).await {
                 return offset;
             }
         }
+    }
+
+    /// Waits until a try may start.
+    async fn permit(&self, rank: u64) -> Permit {
+        let limit = &self.parking.progress.endpoint.limit;
+        limit.token(rank).await;
+        limit.admit(Attempt::Repeat).await
     }
 
     /// Adds the candidates of the next page, and returns its bytes. `None` at the end of the scan. It is safe to cancel this.
@@ -204,6 +213,7 @@ impl Scheduler {
         &self,
         scan: &mut Scan,
         candidate: Candidate,
+        permit: Permit,
         is_urgent: bool,
         not_before: &Mutex<Instant>,
     ) -> Option<u64> {
@@ -220,9 +230,13 @@ impl Scheduler {
             scan.next = scan.next.min(offset);
             return None;
         };
+        if self.slow_calls.find(Position::before(&output)).is_some() {
+            return None;
+        }
         let dispatch = Dispatch { is_urgent, ..Dispatch::new(self, &outlet, Source::Ahead) };
-        let Err(failure) = dispatch.send_one(&output).await else { return Some(output.message.offset.0) };
-        self.recent_senders.set(&output, false);
+        let outcome = dispatch.call(&Lane::new(vec![output.clone()]), 1, permit).await;
+        self.recent_senders.set(&output, outcome.is_ok());
+        let Err(Failed { failure, .. }) = outcome else { return Some(output.message.offset.0) };
         let mut not_before = not_before.lock();
         *not_before = (*not_before).max(Instant::now() + failure.retry_after().unwrap_or_default());
         None

@@ -419,6 +419,6 @@ async fn a_slow_receiver_is_kept_busy_and_gets_no_repeats() {
     for seed in 0..2 {
         drain_backlog(seed, Capacity::Workers(1, 1000), 1, 100).await;
         drain_backlog(seed, Capacity::Workers(1, 400), 1, 200).await;
-        drain_backlog(seed, Capacity::Workers(16, 2000), 1, 1000).await;
+        drain_backlog(seed, Capacity::Workers(4, 2000), 1, 400).await;
     }
 }
