@@ -36,6 +36,8 @@ pub(crate) const PACE: Method<(String, Ask), Grant> =
 const PACE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a failed request, a node uses its own pacer for this long.
 const ALONE_TIME: Duration = Duration::from_secs(10);
+/// This many failures in a row are never rare.
+const FAILURES_TOLERATED: u32 = 8;
 /// A start time that has passed by this much while nobody waited is not used.
 const SLOT_LIFETIME: Duration = Duration::from_millis(50);
 
@@ -111,7 +113,8 @@ impl State {
     fn throttled(&mut self, now: Instant, permit: &Permit, retry_after: Option<Duration>) {
         self.count(now, 0.0, 1.0);
         // A few refusals among many successes are no rate limit.
-        if !self.is_throttled && retry_after.is_none() && self.recent.1 * 4.0 < self.recent.0 {
+        let is_rare = self.failures < FAILURES_TOLERATED && self.recent.1 * 4.0 < self.recent.0;
+        if !self.is_throttled && retry_after.is_none() && is_rare {
             return;
         }
         if !self.is_paced() {
@@ -122,7 +125,7 @@ impl State {
         refusal.epoch = refusal.epoch.max(permit.epoch);
         if permit.attempt == Attempt::First {
             refusal.is_first_attempt = true;
-            self.window.scale(0.5);
+            self.window.halve();
         }
         self.is_throttled = true;
         self.slots.clear();
@@ -212,11 +215,11 @@ impl Limit {
         self.cluster.get_or_init(|| Arc::downgrade(cluster));
     }
 
-    /// Starts with two open calls, so that a first call that hangs holds up nobody. `batch_time` is the time of a full batch at the endpoint's `rate`, or zero.
+    /// Starts low for a new destination. `batch_time` is the time of a full batch at the endpoint's `rate`, or zero.
     pub(crate) fn configure(&self, open_max: usize, batch_time: Duration) {
         self.change(|state| {
-            (state.window.size, state.window.max, state.ask.cost) =
-                (open_max.clamp(1, 2) as f64, open_max.max(1), batch_time)
+            state.window.restart(open_max.max(1));
+            state.ask.cost = batch_time;
         });
     }
 

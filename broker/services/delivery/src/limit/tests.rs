@@ -256,6 +256,8 @@ async fn failing_senders_leave_the_limit_and_its_room_alone() {
 async fn a_hanging_call_frees_its_room_when_later_calls_succeed() {
     let (limits, _nodes) = limits(1);
     let (_hanging, started) = (limits[0].admit(Attempt::First).await, Instant::now());
+    let _second = limits[0].admit(Attempt::First).await;
+    assert_eq!(started.elapsed().as_secs(), 0);
     limits[0].admit(Attempt::First).await.finish(&Ok(()));
     assert_eq!(started.elapsed().as_secs(), 4);
     assert!(limits[0].admit(Attempt::First).now_or_never().is_some());
