@@ -15,7 +15,9 @@ const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
 const AMPLE_BYTES: u64 = 512 << 20;
 /// tokio uses its idle blocking threads in turn. With its default of ten seconds, a few calls per second keep all threads of the
 /// largest burst alive, and each of them keeps the buffers of its last reads.
-const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(20);
+const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// That time under a small limit.
+const SHORT_KEEP_ALIVE: Duration = Duration::from_millis(20);
 
 fn is_small(limit: Option<u64>) -> bool {
     limit.is_some_and(|limit| limit < AMPLE_BYTES)
@@ -27,9 +29,7 @@ pub fn fit_threads_to_memory_limit(runtime: &mut tokio::runtime::Builder, limit:
     if let Some(count) = limit.and_then(fleetline_node::threads_for_memory) {
         runtime.worker_threads(count);
     }
-    if is_small(limit) {
-        runtime.thread_keep_alive(THREAD_KEEP_ALIVE);
-    }
+    runtime.thread_keep_alive(if is_small(limit) { SHORT_KEEP_ALIVE } else { THREAD_KEEP_ALIVE });
 }
 
 /// Must be called before the process reads input or starts threads.

@@ -217,10 +217,10 @@ pub(super) fn is_of_edge_gateway(request: &Request) -> bool {
     matches!(proof.shown, Some(Shown::Gateway(_)))
 }
 
-/// Whether a request may read a lot of data.
+/// Whether a request may read a lot of data. A listing of one document costs about as much as reading it by its name.
 pub(super) fn is_long(question: &Request) -> bool {
     matches!(question, Request::List(_) | Request::Search(_) | Request::Fleet(_))
-        || matches!(question, Request::Documents(ask) if ask.all)
+        || matches!(question, Request::Documents(ask) if ask.all && ask.limit != 1)
 }
 
 pub(super) fn answers(hosted: &Partition, now_ms: u64) -> Answers<'_> {

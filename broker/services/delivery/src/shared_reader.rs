@@ -43,8 +43,8 @@ pub(crate) const IDLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const BACKLOG_READS: usize = 4;
 /// Positions that differ by at most this many records are read together.
 const NEAR_RECORDS: u64 = 1000;
-/// How many followers of a partition load or save their state at once.
-const CHORES: usize = 4;
+/// How many followers of a partition load or save their state at once. Each such request takes about 30 KiB.
+const CHORES: usize = 2;
 
 /// The position of a follower.
 #[derive(Clone, Copy)]

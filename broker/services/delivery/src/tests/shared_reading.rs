@@ -92,7 +92,7 @@ async fn endpoints_share_the_backlog_after_a_failover() {
         sleep(Duration::from_secs(1)).await;
     };
     let (_, bytes) = reads_of(&world, work).await;
-    // Four followers start at a time, and a group can miss the read of the previous group.
+    // Two followers start at a time, and each pair can miss the read of the previous pair.
     assert!(bytes <= 15 * once, "{bytes} bytes, and {once} before");
     assert_eq!(mocks.iter().map(|mock| mock.calls()).sum::<usize>(), 1);
 }
