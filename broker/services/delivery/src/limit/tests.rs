@@ -196,8 +196,8 @@ async fn workers_are_kept_busy_without_a_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn a_parallel_receiver_gets_all_requests_that_a_node_may_open() {
-    // 50 round trips with all requests open.
-    let cases = [0.01, 2.0, 15.0].map(|time| (Kind::Parallel(time), 50 * OPEN_MAX, 50.0 * (time + 0.011)));
+    // 100 round trips with all requests open. Above ten seconds, the window needs up to a dozen to grow.
+    let cases = [0.01, 2.0, 15.0].map(|time| (Kind::Parallel(time), 100 * OPEN_MAX, 100.0 * (time + 0.011)));
     check(&cases, &[1], &[false], 0.001).await;
 }
 
@@ -207,8 +207,9 @@ async fn an_outage_gets_few_requests_and_the_full_speed_returns() {
         let (limits, _nodes) = limits(nodes);
         let (time_s, waste) =
             drain(&limits, Receiver::new(Kind::Outage(0.2, 120.0), has_retry_after, 0), 3000).await;
-        // The last repeats end their own pauses of up to a minute.
-        assert!(time_s < 200.0 && waste < 0.1, "{nodes} nodes: {time_s} s, {waste}");
+        // Each node wastes its open requests, and then one per second. The last repeats wait for up to a minute.
+        let (wasted, allowed) = (3000.0 * waste / (1.0 - waste), nodes as f64 * (OPEN_MAX as f64 + 120.0));
+        assert!(time_s < 200.0 && wasted <= allowed, "{nodes} nodes: {time_s} s, {wasted} requests");
         let (time_s, _) = drain(&limits, Receiver::new(Kind::Parallel(0.0), false, 0), 900).await;
         assert!(time_s < 3.0, "{nodes} nodes: {time_s} s after the outage");
     }
