@@ -31,7 +31,7 @@ use crate::active_endpoint::{ActiveEndpoint, Pipeline, Plan, Target};
 use crate::courier::{Courier, Turn, Wait};
 use crate::destination::OwnFollower;
 use crate::failure::Failure;
-use crate::owner::Outputs;
+use crate::outputs::Outputs;
 use crate::progress::PartitionProgress;
 use crate::route_matching::Selector;
 use crate::route_owner::RouteOwner;

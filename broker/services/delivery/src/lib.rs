@@ -40,6 +40,7 @@ mod health_issues;
 mod limit;
 mod outbox;
 mod outlet;
+mod outputs;
 mod owner;
 mod owner_kind;
 mod owner_name;
@@ -75,7 +76,8 @@ pub mod owners {
     pub use crate::failure::{Failure, Unfit};
     pub use crate::outbox::Outbox;
     pub use crate::outlet::Outlet;
-    pub use crate::owner::{Outputs, Owner, SendersBefore};
+    pub use crate::outputs::Outputs;
+    pub use crate::owner::{Owner, SendersBefore};
     pub use crate::owner_kind::{OwnerKind, OwnerNames};
     pub use crate::parked::owner_access::ParkedMessages;
 }

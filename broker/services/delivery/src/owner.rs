@@ -12,19 +12,7 @@ use fleetline_routes::Output;
 use fleetline_types::Offset;
 
 use crate::outlet::Outlet;
-
-/// The outputs of consecutive records.
-#[derive(Default)]
-pub struct Outputs {
-    /// In the order of the log.
-    pub outputs: Vec<Output>,
-    /// The first record that wasn't evaluated.
-    pub next: Offset,
-    /// The number of records from `next` on.
-    pub lag: u64,
-    /// The bytes that the outputs keep in memory.
-    pub bytes: usize,
-}
+use crate::outputs::Outputs;
 
 /// Lists the senders whose backlogs are being read, and start before an offset.
 pub type SendersBefore<'a> = dyn Fn(Offset) -> Vec<String> + Send + Sync + 'a;

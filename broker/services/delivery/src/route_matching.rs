@@ -22,7 +22,7 @@ use fleetline_types::{Offset, PartitionId};
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
-use crate::owner::Outputs;
+use crate::outputs::Outputs;
 use crate::records::{is_large, messages_of, turn_for};
 use crate::route_versions::reader::{Reader, Span};
 use crate::sparkplug_births::BirthSource;

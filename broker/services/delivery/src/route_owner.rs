@@ -14,7 +14,8 @@ use tokio::time::sleep;
 
 use crate::active_endpoint::{ActiveEndpoint, Target};
 use crate::outlet::Outlet;
-use crate::owner::{Outputs, Owner};
+use crate::outputs::Outputs;
+use crate::owner::Owner;
 use crate::partitions::group_name;
 use crate::records::messages_of;
 use crate::route_matching::{Selection, Selector};

@@ -27,7 +27,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::active_endpoint::{ActiveEndpoint, Plan, Target};
-use crate::owner::Outputs;
+use crate::outputs::Outputs;
 use crate::owner_name::reader_id;
 use crate::parked::Parking;
 use crate::progress::PartitionProgress;
