@@ -90,6 +90,7 @@ async fn work(pair: Pair, cursor: &mut Option<Cursor<Checkpoint>>, counted: Offs
         counted,
         moved_at: Instant::now(),
         unconfirmed_plan: None,
+        has_taken_over: false,
         is_loaded: false,
         may_rest: false,
     };
@@ -117,6 +118,8 @@ struct Follower {
     may_rest: bool,
     /// Whether the courier has what earlier leaders have left.
     is_loaded: bool,
+    /// See [`Pair::take_over`].
+    has_taken_over: bool,
 }
 
 impl Follower {
@@ -151,6 +154,11 @@ impl Follower {
 
     /// Loads what earlier leaders have left.
     async fn load(&mut self, checkpoint: Offset) -> Result<(), HubError> {
+        if !self.has_taken_over {
+            let has_lease = self.reader.devices.try_leased_settings().await.is_some();
+            self.pair.take_over(has_lease).await?;
+            self.has_taken_over = true;
+        }
         self.courier.load().await?;
         self.courier.add_finished(self.pair.handover().load(checkpoint).await?);
         self.progress.recovered();
@@ -168,7 +176,8 @@ impl Follower {
     ) -> Result<Wait, HubError> {
         if slot.is_none() {
             self.is_loaded = false;
-            *slot = Some(Box::pin(self.pair.load_cursor()).await?);
+            *slot = Some(Box::pin(self.pair.load_cursor(true)).await?);
+            self.has_taken_over = true;
         }
         let Some(cursor) = slot.as_mut() else { return Ok(Wait::Nothing) };
         self.courier.move_to(cursor.next);

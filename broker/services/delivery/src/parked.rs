@@ -267,7 +267,7 @@ impl ParkedId {
     }
 }
 
-/// Whether a partition has a backlog or a parked message whose key starts with `prefix`.
+/// Whether a partition has a backlog, a parked message or a resend whose key starts with `prefix`.
 pub(crate) async fn has_documents(
     devices: &dyn DeviceHub,
     partition: PartitionId,
@@ -275,7 +275,7 @@ pub(crate) async fn has_documents(
     needs_quorum: bool,
 ) -> Result<bool, HubError> {
     // Backlogs are read first, because a message enters its queue before it leaves its backlog.
-    for table in [backlog::BACKLOGS.raw(), PARKED.raw()] {
+    for table in [backlog::BACKLOGS.raw(), PARKED.raw(), resend::RESENDS.raw()] {
         let scan = table.scan(devices, partition, prefix).page_size(1);
         let mut scan = if needs_quorum { scan } else { scan.unconfirmed() };
         if scan.next_page().await.map_err(hub_error)?.is_some() {

@@ -51,7 +51,7 @@ impl Pair {
     }
 
     /// A wait for the control group or for the start time doesn't keep other followers from their turns.
-    pub(super) async fn load_cursor(&self) -> Result<Cursor<Checkpoint>, HubError> {
+    pub(super) async fn load_cursor(&self, takes_over: bool) -> Result<Cursor<Checkpoint>, HubError> {
         let (cluster, partition) = (&*self.endpoint.cluster, self.shared.history.partition);
         let turn = self.shared.chores.acquire().await;
         let is_new = cluster.hub().checkpoint_read(partition, &self.group()).await?.next.is_none();
@@ -67,12 +67,10 @@ impl Pair {
                 return Err(HubError::NotFound(format!("the consumer group {}", self.group())));
             }
         }
-        let created_version = self.endpoint.created_version.unwrap_or(0);
-        let confirm =
-            async { is_current && cluster.latest_settings().await.is_ok() && self.endpoint.is_current() };
         let mut turn = self.shared.chores.acquire().await;
-        Box::pin(take_over(&*self.reader.devices, partition, &self.endpoint.name, created_version, confirm))
-            .await?;
+        if takes_over {
+            Box::pin(self.take_over(is_current)).await?;
+        }
         if is_new && !self.time_to_start().is_zero() {
             drop(turn);
             while !self.time_to_start().is_zero() {
@@ -91,25 +89,39 @@ impl Pair {
         Duration::from_millis(start.0.saturating_sub(self.reader.devices.now_ms()))
     }
 
-    /// Whether an earlier leader has left parked messages, or finished outputs after this checkpoint.
-    async fn has_leftovers(&self, checkpoint: Offset) -> Result<bool, HubError> {
+    /// Must come before a parked message is read or written. Without `may_confirm`, the control group isn't asked.
+    pub(super) async fn take_over(&self, may_confirm: bool) -> Result<(), HubError> {
+        let (endpoint, partition) = (&self.endpoint, self.shared.history.partition);
+        let confirm = async {
+            may_confirm && endpoint.cluster.latest_settings().await.is_ok() && endpoint.is_current()
+        };
+        let created_version = endpoint.created_version.unwrap_or(0);
+        take_over(&*self.reader.devices, partition, &endpoint.name, created_version, confirm).await
+    }
+
+    /// Whether the partition has parked messages under the endpoint's name.
+    async fn has_parked(&self) -> Result<bool, HubError> {
         let (partition, prefix) = (self.shared.history.partition, key_prefix(&self.endpoint.name));
-        Ok(!self.handover().load(checkpoint).await?.is_empty()
-            || has_documents(&*self.reader.devices, partition, &prefix, true).await?)
+        let _turn = self.shared.chores.acquire().await;
+        Box::pin(has_documents(&*self.reader.devices, partition, &prefix, true)).await
     }
 
     /// Loads the cursor into `slot`, and lets the shared reader move it while there is nothing else to do. Also returns after
-    /// any error. The records before the result are in the counts of the routes.
+    /// any error. It leaves [`Pair::take_over`] to the caller, which saves two writes for each idle pair.
+    /// The records before the result are in the counts of the routes.
     pub(super) async fn wait_for_work(&self, slot: &mut Option<Cursor<Checkpoint>>) -> Offset {
         let (partition, term) = (self.shared.history.partition, self.shared.history.term);
         let progress = self.endpoint.progress.add_partition(partition, term);
         let mut counted = Offset(0);
-        *slot = Box::pin(self.load_cursor()).await.ok();
+        if self.has_parked().await.unwrap_or(true) {
+            return counted;
+        }
+        *slot = Box::pin(self.load_cursor(false)).await.ok();
         let Some(cursor) = slot.as_mut() else { return counted };
         progress.advanced(cursor.next);
         progress.report.lock().dead_letter_budget = budget(&*self.endpoint.cluster, partition);
         let turn = self.shared.chores.acquire().await;
-        if Box::pin(self.has_leftovers(cursor.next)).await.unwrap_or(true) {
+        if !Box::pin(self.handover().load(cursor.next)).await.is_ok_and(|finished| finished.is_empty()) {
             return counted;
         }
         drop(turn);
