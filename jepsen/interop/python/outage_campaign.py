@@ -327,16 +327,17 @@ class Campaign:
         """The stored loss and the missing readings of a reader, by partition or by topic."""
         loss = next((loss for loss in get("/hub/losses")["losses"] if loss["reader"] == reader), {"partitions": []})
         stored = {share["partition"]: share["records"] for share in loss["partitions"]}
-        groups: dict[object, list[int]] = defaultdict(list)
         if reader == BRIDGE:
+            by_sender: dict[str, list[int]] = defaultdict(list)
             # The campaign can't see the offsets of topics.
             for number in sorted(self.sent_to(BRIDGE)):
-                groups[self.sender_of[number]].append(number)
+                by_sender[self.sender_of[number]].append(number)
             topics = [
                 f"\n  out/{name} misses its messages {spans(at for at, n in enumerate(numbers) if n in missing)}"
-                for name, numbers in groups.items()
+                for name, numbers in by_sender.items()
             ]
             return f"\n  stored by partition: {stored}{''.join(topics)}"
+        groups: dict[int, list[int]] = defaultdict(list)
         for partition, offset in (self.log.places[number] for number in missing if number in self.log.places):
             groups[partition].append(offset)
         return "".join(

@@ -81,7 +81,7 @@ def deliver_backlog(rate: int, messages_per_device: int) -> None:
             assert try_send(device, *({"n": n} for n in range(messages_per_device))), "a batch wasn't acknowledged"
         total = DEVICES * messages_per_device
         runner.fleetline(arguments=["endpoint", "resume", name])
-        until("the backlog arrives", lambda: len(bucket.accepted) == total, within_s=20 * total / rate)
+        until("the backlog arrives", lambda: len(bucket.accepted) == total, within_s=20 * total // rate)
         status = get(f"/routing/endpoints/{name}")
     equal(len({partition["node"] for partition in status["partitions"]}), 3, "the nodes that have delivered")
     wasted, ratio = bucket.requests - total, (bucket.last_at - bucket.first_at) * rate / total

@@ -231,7 +231,9 @@ impl ConnectionKind {
             Self::Smtp => ("smtp", "Sends mails and approval requests through a mail server.", SMTP),
             Self::Chat => ("chat", "Posts Teams and Slack messages to incoming webhooks.", CHAT),
             Self::Stream => ("stream", "Uses the hub in place of Event Hubs or Service Bus.", STREAM),
-            Self::OAuth => ("oauth", "Gets tokens for a mail server, or in place of a managed identity.", OAUTH),
+            Self::OAuth => {
+                ("oauth", "Gets tokens for a mail server, or in place of a managed identity.", OAUTH)
+            }
             Self::Function => ("function", "Forwards actions to a function of this hub.", FUNCTION),
             Self::Url => ("url", "Forwards actions to a URL.", URL),
             Self::Request => ("request", "Gives a trigger a URL that starts a run.", &[]),
