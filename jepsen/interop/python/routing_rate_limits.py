@@ -92,7 +92,7 @@ def deliver_backlog(rate: int, messages_per_device: int) -> None:
 
 @case("cluster.routing.rate_limit.one_per_second", "cluster")
 def one_per_second() -> None:
-    deliver_backlog(1, 3)
+    deliver_backlog(1, 5)
 
 
 @case("cluster.routing.rate_limit.hundred_per_second", "cluster")
