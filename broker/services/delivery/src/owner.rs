@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fleetline_hub::stream::HubError;
-use fleetline_routes::Output;
 use fleetline_types::Offset;
 
 use crate::outlet::Outlet;
