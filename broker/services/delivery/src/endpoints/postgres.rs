@@ -30,6 +30,7 @@ use fleetline_outbound::{Lease, Pool};
 use fleetline_routes::setting::{OnConflict, Postgres};
 use fleetline_routes::{Output, Position};
 use fleetline_types::{PartitionId, Term};
+use fleetline_values::time::parse_time_saturating;
 use futures::future::{OptionFuture, join, join3, try_join};
 use tokio_postgres::Client;
 use tokio_postgres::error::{DbError, SqlState};
@@ -44,6 +45,8 @@ use self::upsert::Upsert;
 use crate::destination::{Batch, Context, Destination, Failure, Limits};
 use crate::parked::sender_of;
 
+/// A row waits for a missing partition only if its date is within 35 days of its arrival.
+const PARTITION_DISTANCE_MAX_MS: u64 = 35 * 86_400_000;
 const CONNECTIONS_MAX: usize = 4;
 const LINGER: Duration = Duration::from_millis(200);
 /// The shortest time after which a transaction that holds up other senders is cancelled.
@@ -235,7 +238,7 @@ impl PostgresTable {
             }
         };
         // Deferred constraints are checked here.
-        client.batch_execute(end).await.map_err(refused_or_failed)?;
+        client.batch_execute(end).await.map_err(|error| refused_or_failed(error, batch.outputs))?;
         if self.upsert.is_some() {
             metrics::counter!("fleetline_routing_outdated_total", "endpoint" => self.context.name.to_string()).increment(outdated);
         }
@@ -253,7 +256,8 @@ impl PostgresTable {
         let Start { columns, copyable, .. } = start;
         let mut unchanged = outputs[first..].len() as u64;
         if let Some(rows) = copyable.rows(&outputs[first..], columns) {
-            let stored = rows.store(client, &self.table).await.map_err(refused_or_failed)?;
+            let stored =
+                rows.store(client, &self.table).await.map_err(|error| refused_or_failed(error, outputs))?;
             return Ok(unchanged.saturating_sub(stored));
         }
         let rows = rows::make(&outputs[first..], columns, self.upsert.as_ref())
@@ -275,7 +279,10 @@ impl PostgresTable {
             };
             let json = rows.into_json();
             let parameters: [Parameter<'_>; 1] = [(&json, Type::TEXT)];
-            let changed = client.execute_typed(&statement, &parameters).await.map_err(refused_or_failed)?;
+            let changed = client
+                .execute_typed(&statement, &parameters)
+                .await
+                .map_err(|error| refused_or_failed(error, outputs))?;
             unchanged = unchanged.saturating_sub(changed);
         }
         Ok(unchanged)
@@ -440,16 +447,26 @@ fn is_caused_by_row(state: &SqlState) -> bool {
     ["22", "23", "54", "P0001"].into_iter().any(|class| state.code().starts_with(class))
 }
 
-/// Whether a partitioned table has no partition for a row yet. The code is that of a violated check, and the message can be
-/// translated. No later partition would take a row without a value for the key.
-fn lacks_partition(error: &DbError) -> bool {
-    let has_no_key = error.detail().is_some_and(|detail| detail.contains("= (null)"));
-    error.routine() == Some("ExecFindPartition") && !has_no_key
+/// Whether a missing partition may still be created. `detail` is the server's description of the key. No later partition would take
+/// a row without a key, or with a date far from its arrival, as an unset clock gives it.
+fn may_get_partition(detail: &str, outputs: &[Output]) -> bool {
+    let key = detail.split_once("= (").map_or("", |(_, key)| key);
+    let date =
+        key.get(..10).filter(|date| date.contains('-')).and_then(|date| parse_time_saturating(date).ok());
+    let is_near = |date_ms: u64| {
+        outputs.iter().any(|output| output.message.enqueued.0.abs_diff(date_ms) <= PARTITION_DISTANCE_MAX_MS)
+    };
+    !key.starts_with("null)") && date.is_none_or(is_near)
 }
 
-fn refused_or_failed(error: tokio_postgres::Error) -> Failure {
+fn refused_or_failed(error: tokio_postgres::Error, outputs: &[Output]) -> Failure {
+    // A missing partition has the code of a violated check, and its message can be translated.
+    let waits = |error: &DbError| {
+        error.routine() == Some("ExecFindPartition")
+            && may_get_partition(error.detail().unwrap_or_default(), outputs)
+    };
     match error.as_db_error() {
-        Some(refusal) if is_caused_by_row(refusal.code()) && !lacks_partition(refusal) => {
+        Some(refusal) if is_caused_by_row(refusal.code()) && !waits(refusal) => {
             Failure::refused(describe(&error))
         }
         _ => failed(error),

@@ -303,3 +303,22 @@ fn an_array_column_keeps_the_memory_limit() {
     assert_eq!(refusal(16 << 20), None);
     assert!(refusal(1 << 20).unwrap().1.contains("memory limit"));
 }
+
+#[test]
+fn a_row_waits_only_for_a_partition_that_may_be_created() {
+    let mut row = output(0, "a", "");
+    row.message.enqueued.0 = 1_782_864_000_000;
+    for (key, waits) in [
+        ("2026-07-01 00:00:12+00", true),
+        ("2026-06-15", true),
+        ("7", true),
+        ("nullah-creek", true),
+        ("1970-01-01 00:00:12+00", false),
+        ("1900-01-01", false),
+        ("2036-02-07 06:28:16", false),
+        ("null", false),
+    ] {
+        let detail = format!("Partition key of the failing row contains (time) = ({key}).");
+        assert_eq!(may_get_partition(&detail, std::slice::from_ref(&row)), waits, "{key}");
+    }
+}
