@@ -30,8 +30,23 @@ const UNKNOWN_USER_WORDS: &[&str] = &[
     "invalid recipient",
     "mailbox unavailable",
 ];
+const FULL_MAILBOX_WORDS: &[&str] = &["mailbox is full", "mailbox full", "storage allocation"];
+/// Servers give a plain 550 for many causes, so it blames the recipient only with such a word.
+const ADDRESS_WORDS: &[&str] = &[
+    "address",
+    "recipient",
+    "user",
+    "mailbox",
+    "unrout",
+    "unknown",
+    "not found",
+    "not exist",
+    "not here",
+    "isn t here",
+];
+const RETRY_WORDS: &[&str] = &["try again", "try later", "temporar"];
 const SIZE_WORDS: &[&str] = &["size", "too large", "too big", "too long"];
-const QUOTA_WORDS: &[&str] = &["quota", "limit", "rate", "too many", "throttl"];
+const QUOTA_WORDS: &[&str] = &["quota", "limit", "rate", "too many", "throttl", "per hour", "per day"];
 const RELAY_WORDS: &[&str] = &["relay", "rcpthosts", "not local"];
 /// Words about the hub's account or its host.
 const CLIENT_WORDS: &[&str] = &[
@@ -208,7 +223,9 @@ impl Reply {
         let is_policy = matches!(self.status, Some((7, _)));
         let is_of_address = matches!(self.status, None | Some((0 | 1 | 5, 0)));
         match stage {
+            _ if self.code >= 500 && self.has(RETRY_WORDS) && !self.has(QUOTA_WORDS) => Cause::Other,
             _ if self.has(UNKNOWN_USER_WORDS) => Cause::Recipient,
+            Stage::Recipient if self.has(FULL_MAILBOX_WORDS) => Cause::Recipient,
             Stage::Content if self.has(SIZE_WORDS) => Cause::Content,
             // Microsoft's name for its daily limit is one word.
             _ if self.has(QUOTA_WORDS) || self.words.contains("quota") => Cause::Quota,
@@ -218,7 +235,10 @@ impl Reply {
             Stage::Content if self.code == 552 && (is_policy || self.status.is_none()) => Cause::Content,
             Stage::Recipient if self.code < 500 => Cause::Recipient,
             Stage::Recipient if self.has(POLICY_WORDS) => Cause::Other,
-            Stage::Recipient if matches!(self.code, 501 | 550 | 551 | 553 | 556) && is_of_address => {
+            Stage::Recipient if matches!(self.code, 501 | 551 | 553 | 556) && is_of_address => {
+                Cause::Recipient
+            }
+            Stage::Recipient if self.code == 550 && is_of_address && self.has(ADDRESS_WORDS) => {
                 Cause::Recipient
             }
             _ => Cause::Other,
@@ -256,6 +276,7 @@ mod tests {
             "550 <relay-limit@example.com> isn't here, see https://example.com/policy",
             "550 Unrouteable address",
             "553 malformed address",
+            "552 Requested mail action aborted: exceeded storage allocation",
         ];
         assert_causes(Stage::Recipient, Cause::Recipient, &of_address);
         assert_causes(Stage::Content, Cause::Recipient, &["550 no such user", "550 5.1.1 gone"]);
@@ -273,7 +294,11 @@ mod tests {
     #[test]
     fn replies_that_blame_the_hub_or_nobody() {
         for stage in [Stage::Sender, Stage::Recipient, Stage::Content] {
-            let of_quota = ["550 5.4.5 Daily user sending limit exceeded", "550 Daily quota exceeded"];
+            let of_quota = [
+                "550 5.4.5 Daily user sending limit exceeded",
+                "550 Daily quota exceeded",
+                "550 Domain example.com has exceeded the max emails per hour",
+            ];
             assert_causes(stage, Cause::Quota, &of_quota);
             let of_sender =
                 ["550 5.1.8 Access denied", "553 5.7.1 <a@b>: Sender address rejected: not owned"];
@@ -289,6 +314,9 @@ mod tests {
             "554 5.7.1 <a@b>: Recipient address rejected: Access denied",
             "550 Administrative prohibition",
             "550 SMTP AUTH is required",
+            "550 Outgoing mail from example.com has been suspended.",
+            "550 Requested action not taken: mailbox unavailable Failure sending mail. Try again later",
+            "550 No",
             "554 Transaction failed",
         ];
         assert_causes(Stage::Recipient, Cause::Other, &of_client);
