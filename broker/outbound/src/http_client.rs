@@ -10,7 +10,7 @@
 //! reqwest has its own connections, with keepalives. It can't close single idle connections, so a request that has waited in
 //! vain replaces the whole client of its route.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -35,6 +35,8 @@ const LARGE_BODY_BYTES: usize = 16 << 10;
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// A request that fails or is cancelled after this time without a response may have used a dead connection or address.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
+/// The most addresses that a client prefers.
+const PREFERRED_MAX: usize = 32;
 
 /// The limits of an [`HttpClient`].
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +73,8 @@ pub struct HttpClient {
     clients: Mutex<HashMap<Route, Arc<Client>>>,
     /// How many clients were discarded. Each new client starts with another address of a name.
     discarded: AtomicUsize,
+    /// The addresses that have answered late, perhaps after a silent address. reqwest tries addresses in turn, so these come first.
+    preferred: Arc<Mutex<VecDeque<IpAddr>>>,
 }
 
 /// A request without a response so far. Dropping it after [`SILENCE_MIN`] discards its client, with the idle connections.
@@ -81,14 +85,20 @@ struct Unanswered<'a> {
 }
 
 impl Unanswered<'_> {
-    fn answered(mut self) {
+    fn answered(mut self, address: Option<SocketAddr>) {
         self.client = None;
+        let Some(address) = address.filter(|_| self.began.elapsed() >= SILENCE_MIN) else { return };
+        let mut preferred = self.owner.preferred.lock();
+        preferred.retain(|known| *known != address.ip());
+        preferred.push_front(address.ip());
+        preferred.truncate(PREFERRED_MAX);
     }
 }
 
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
         if let Some(client) = self.client.filter(|_| self.began.elapsed() >= SILENCE_MIN) {
+            self.owner.preferred.lock().clear();
             let mut clients = self.owner.clients.lock();
             let count = clients.len();
             clients.retain(|_, current| !Arc::ptr_eq(current, client));
@@ -110,6 +120,7 @@ impl HttpClient {
             waits_while_progressing: false,
             clients: Mutex::default(),
             discarded: AtomicUsize::new(0),
+            preferred: Arc::default(),
         }
     }
 
@@ -175,7 +186,7 @@ impl HttpClient {
         } else {
             client.execute(request).await?
         };
-        unanswered.answered();
+        unanswered.answered(incoming.remote_addr());
         let mut body = Vec::new();
         while let Some(chunk) = incoming.chunk().await? {
             let room = self.options.response_bytes_max - body.len();
@@ -259,7 +270,13 @@ impl HttpClient {
         }
         if let Route::Direct { scope, port } = *route {
             let rotation = self.discarded.load(Ordering::Relaxed);
-            let resolver = CheckingResolver { rule: self.rule.clone(), scope, port, rotation };
+            let resolver = CheckingResolver {
+                rule: self.rule.clone(),
+                scope,
+                port,
+                rotation,
+                preferred: self.preferred.clone(),
+            };
             builder = builder.dns_resolver(Arc::new(resolver));
         }
         if let Some(found) = proxy {
@@ -280,19 +297,26 @@ struct CheckingResolver {
     port: u16,
     /// By how many places the addresses are rotated.
     rotation: usize,
+    preferred: Arc<Mutex<VecDeque<IpAddr>>>,
 }
 
 impl Resolve for CheckingResolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let rule = self.rule.clone();
+        let (rule, preferred) = (self.rule.clone(), self.preferred.lock().clone());
         let CheckingResolver { scope, port, rotation, .. } = *self;
         Box::pin(async move {
             let mut addresses = rule.resolve(name.as_str(), port, scope).await?;
-            let first = rotation % addresses.len();
-            addresses.rotate_left(first);
+            order(&mut addresses, rotation, &preferred);
             Ok(Box::new(addresses.into_iter()) as Addrs)
         })
     }
+}
+
+/// Puts the most recently preferred address first, and rotates the other addresses.
+fn order(addresses: &mut [SocketAddr], rotation: usize, preferred: &VecDeque<IpAddr>) {
+    addresses.rotate_left(rotation % addresses.len());
+    addresses
+        .sort_by_key(|address| preferred.iter().position(|ip| *ip == address.ip()).unwrap_or(usize::MAX));
 }
 
 #[cfg(test)]

@@ -156,3 +156,17 @@ async fn a_request_without_a_response_closes_the_idle_connections() {
         drop(stream.read_to_end(&mut Vec::new()).await);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_address_that_answers_late_is_tried_first() {
+    let client = client("", &[]);
+    let addresses = [1, 2, 3].map(|last| SocketAddr::from(([127, 0, 0, last], 80)));
+    for (delay, first) in [(Duration::ZERO, addresses[0]), (SILENCE_MIN, addresses[2])] {
+        let unanswered = Unanswered { owner: &client, client: None, began: Instant::now() };
+        tokio::time::advance(delay).await;
+        unanswered.answered(Some(addresses[2]));
+        let mut ordered = addresses;
+        order(&mut ordered, 0, &client.preferred.lock());
+        assert_eq!(ordered[0], first);
+    }
+}
