@@ -73,10 +73,12 @@ async fn the_first_retry_after_since_a_change_is_honored() {
 async fn a_refused_message_is_parked_before_later_messages_are_delivered() {
     let (world, mock) = start(Limits::default(), 1);
     mock.fail_on("bad", Failure::refused("violates a constraint"));
-    // The follower stores its own documents first.
-    sleep(Duration::from_secs(1)).await;
+    // The follower stores its own documents at its first output.
+    send(&world.hub, "d", "1");
+    mock.expect(&["1"]).await;
+    sleep(Duration::from_secs(10)).await;
     let parking = world.hub.asks.hold(Fate::lost());
-    send_all(&world.hub, "d", &["1", "2", "3", "bad", "5", "6", "7"]);
+    send_all(&world.hub, "d", &["2", "3", "bad", "5", "6", "7"]);
     until(async || !world.hub.asks.is_scripted()).await;
     sleep(Duration::from_secs(60)).await;
     assert_eq!(mock.received(), ["1", "2", "3"]);
