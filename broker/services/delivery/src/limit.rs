@@ -7,6 +7,7 @@
 //! Not here: which call is repeated, and when. The caller waits for the whole `Retry-After` of its own call.
 
 mod pacer;
+mod refusals;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -26,6 +27,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::pacer::Pacer;
 pub(crate) use self::pacer::{Ask, Grant};
+use self::refusals::Refusals;
 use self::tokens::{TOKENS_MAX, Tokens};
 use self::window::{OpenCall, Window};
 use crate::failure::Failure;
@@ -56,6 +58,7 @@ struct State {
     window: Window,
     tokens: Tokens,
     pacer: Pacer,
+    refusals: Refusals,
     /// The failed calls since the latest answer about a message.
     failures: u32,
     /// For each kind of attempt: how many wait, and the turn from which it is due.
@@ -72,8 +75,8 @@ struct State {
     slots: VecDeque<Instant>,
     is_throttled: bool,
     last_start: Instant,
-    /// The accepted and the throttled calls of about the last second.
-    recent: (f64, f64, Instant),
+    /// The accepted calls of about the second before this time.
+    recent: (f64, Instant),
 }
 
 impl State {
@@ -105,18 +108,22 @@ impl State {
         Ok(self.window.start(now, attempt == Attempt::Retry))
     }
 
-    fn count(&mut self, now: Instant, accepted: f64, throttled: f64) {
-        let decay = (-(now - self.recent.2).as_secs_f64()).exp();
-        self.recent = (self.recent.0 * decay + accepted, self.recent.1 * decay + throttled, now);
+    fn count(&mut self, now: Instant, accepted: f64) {
+        let decay = (-(now - self.recent.1).as_secs_f64()).exp();
+        self.recent = (self.recent.0 * decay + accepted, now);
     }
 
     fn throttled(&mut self, now: Instant, permit: &Permit, retry_after: Option<Duration>) {
-        self.count(now, 0.0, 1.0);
-        // A few refusals among many successes are no rate limit.
-        let is_rare = self.failures < FAILURES_TOLERATED && self.recent.1 * 4.0 < self.recent.0;
-        if !self.is_throttled && retry_after.is_none() && is_rare {
+        let is_retry = permit.attempt == Attempt::Retry;
+        if self.refusals.refused(now, permit.sender, is_retry) {
+            self.ask.was_one_sender = self.is_throttled;
             return;
         }
+        let is_rare = self.failures < FAILURES_TOLERATED && self.refusals.are_rare();
+        if is_retry || (!self.is_throttled && retry_after.is_none() && is_rare) {
+            return;
+        }
+        self.count(now, 0.0);
         if !self.is_paced() {
             self.ask.accepted = self.recent.0.round() as u32;
         }
@@ -173,6 +180,8 @@ pub(crate) struct Permit {
     call: OpenCall,
     attempt: Attempt,
     epoch: u32,
+    /// The hash of the sender, if the call has messages of only one sender.
+    pub(crate) sender: Option<u64>,
 }
 
 /// Undoes a waiter's registration.
@@ -191,6 +200,7 @@ impl Limit {
             window: Window::new(1),
             tokens: Tokens::new(now),
             pacer: Pacer::new(now),
+            refusals: Refusals::new(),
             failures: 0,
             waiting: [0; 3],
             due: [0; 3],
@@ -204,7 +214,7 @@ impl Limit {
             slots: VecDeque::new(),
             is_throttled: false,
             last_start: now,
-            recent: (0.0, 0.0, now),
+            recent: (0.0, now),
         });
         let (cluster, lines, changed, accepted) = Default::default();
         Arc::new(Limit { name: name.into(), cluster, state, lines, changed, accepted })
@@ -229,7 +239,7 @@ impl Limit {
             state.tokens.add(TOKENS_MAX);
             state.slots.clear();
             (state.pacer, state.failures, state.epoch) = (Pacer::new(Instant::now()), 0, 0);
-            (state.is_throttled, state.ask.refusal) = (false, None);
+            (state.is_throttled, state.ask.refusal, state.refusals) = (false, None, Refusals::new());
         });
     }
 
@@ -264,7 +274,13 @@ impl Limit {
         let _first = self.lines[attempt as usize].lock().await;
         let start = |state: &mut State, now| {
             let started = state.start(now, attempt).inspect_err(|_| self.ask_if_due(state, now));
-            started.map(|call| Permit { limit: self.clone(), call, attempt, epoch: state.epoch })
+            started.map(|call| Permit {
+                limit: self.clone(),
+                call,
+                attempt,
+                epoch: state.epoch,
+                sender: None,
+            })
         };
         self.until(start).await
     }
@@ -288,6 +304,11 @@ impl Limit {
     /// Whether so many calls have failed in a row that first attempts of waiting senders need tokens too.
     pub(crate) fn is_failing(&self) -> bool {
         self.state.lock().failures >= TOKENS_MAX
+    }
+
+    /// Whether the receiver keeps throttling the sender with this hash while it accepts other senders.
+    pub(crate) fn blames(&self, sender: Option<u64>) -> bool {
+        self.state.lock().refusals.blames(Instant::now(), sender)
     }
 
     /// After this time, a call is much slower than usual.
@@ -359,14 +380,15 @@ impl Permit {
                 state.waiting != [0; 3] && (!state.is_paced() || state.slots.len() >= state.wanted(now));
             state.window.succeeded(now, self.call, has_waiters);
             state.tokens.add(1);
-            state.count(now, 1.0, 0.0);
+            state.count(now, 1.0);
+            state.refusals.accepted(now, self.sender);
             // A call from before the first refusal doesn't show that the receiver accepts calls again.
             let counts = if state.is_throttled { self.epoch != 0 } else { state.is_paced() };
             state.ask.accepted += u32::from(counts);
         }
         match outcome {
             Ok(()) => self.limit.accepted.notify_waiters(),
-            Err(failure @ Failure::Overloaded { .. }) if self.attempt != Attempt::Retry => {
+            Err(failure @ Failure::Overloaded { .. }) => {
                 state.throttled(now, &self, failure.retry_after());
                 self.limit.ask_if_due(&mut state, now);
             }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::destination::{Batch, Destination, Limits};
 use crate::failure::{Failure, Unfit};
 use crate::limit::{Attempt, Permit};
+use crate::parked::sender_hash;
 use crate::progress::Progress;
 
 /// How often the time limit of a call in progress is adjusted to the speed of other calls.
@@ -104,7 +105,7 @@ impl Outlet {
     /// Delivers and counts a range of outputs. `batch` has the other fields. The call can outlast its caller.
     pub(crate) fn call(
         &self,
-        permit: Permit,
+        mut permit: Permit,
         outputs: Arc<Vec<Output>>,
         range: Range<usize>,
         batch: Batch<'static>,
@@ -113,6 +114,7 @@ impl Outlet {
         permit.refund((1.0 - range.len() as f64 / self.limits.batch_outputs as f64).max(0.0));
         async move {
             let outputs = &outputs[range];
+            permit.sender = only_sender(outputs);
             finish(permit, destination.deliver(Batch { outputs, ..batch })).await?;
             progress.delivered(outputs.len() as u64, outputs.iter().map(Output::size).sum::<usize>() as u64);
             if !batch.is_resend {
@@ -149,6 +151,12 @@ impl Outlet {
             }
         }
     }
+}
+
+/// The hash of the sender of these outputs, unless they have several senders.
+pub(crate) fn only_sender(outputs: &[Output]) -> Option<u64> {
+    let key = outputs.first()?.message.key();
+    outputs.iter().all(|output| output.message.key() == key).then(|| sender_hash(key))
 }
 
 async fn finish(permit: Permit, call: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {

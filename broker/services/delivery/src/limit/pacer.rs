@@ -27,6 +27,8 @@ pub(crate) struct Ask {
     pub(super) waited: Duration,
     pub(super) accepted: u32,
     pub(super) refusal: Option<Refusal>,
+    /// Whether refusals have turned out to concern single senders. The ceiling may be their result, so it is forgotten.
+    pub(super) was_one_sender: bool,
     /// The time of a full batch at the endpoint's own `rate`, and the part of earlier such times that smaller batches have left.
     pub(super) cost: Duration,
     pub(super) refund: Duration,
@@ -89,7 +91,7 @@ impl Pacer {
     }
 
     pub(super) fn ask(&mut self, now: Instant, ask: &Ask) -> Grant {
-        if now > self.last_accepted + IDLE {
+        if now > self.last_accepted + IDLE || (ask.was_one_sender && self.ceiling.is_some()) {
             (self.ceiling, self.since, self.accepted, self.decreases) = (None, now, 0.0, 0);
         }
         if ask.accepted > 0 {

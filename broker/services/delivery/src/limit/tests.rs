@@ -6,7 +6,7 @@ use fleetline_runtime::rpc::Router;
 use futures::FutureExt;
 use futures::future::join_all;
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use super::*;
 use crate::failure::RETRY;
@@ -221,6 +221,73 @@ async fn refusals_that_do_not_depend_on_the_rate_do_not_end_the_flow() {
         let (limits, _nodes) = limits(3);
         let (time_s, _) = drain(&limits, Receiver::new(Kind::Flaky(0.05), false, seed), 3000).await;
         assert!(time_s < 60.0, "seed {seed}: {time_s} s");
+    }
+}
+
+/// Ten senders each have one message per second for two minutes. Returns by how many seconds the last message of a sender from
+/// `first_healthy` on is late. The other senders wait apart after four refusals of a message.
+async fn delay_of_live_senders(first_healthy: u64, answer: impl Fn(u64) -> Result<(), Failure>) -> f64 {
+    let (limits, _nodes) = limits(3);
+    let started = Instant::now();
+    let send = async |sender: u64| {
+        for second in 0..120 {
+            sleep_until(started + seconds(f64::from(second))).await;
+            let (mut refusals, mut retry) = (0, RETRY);
+            loop {
+                let attempt = match refusals {
+                    0 => Attempt::First,
+                    4.. if sender < first_healthy => Attempt::Retry,
+                    _ => Attempt::Repeat,
+                };
+                let mut permit = limits[sender as usize % 2].admit(attempt).await;
+                permit.sender = Some(sender);
+                sleep(seconds(0.01)).await;
+                let outcome = answer(sender);
+                permit.finish(&outcome);
+                let Err(failure) = outcome else { break };
+                sleep(failure.pause(&mut retry)).await;
+                refusals += 1;
+            }
+        }
+    };
+    let failing = join_all((0..first_healthy).map(&send)).then(|_| std::future::pending::<()>());
+    tokio::select! {
+        biased;
+        () = failing => {}
+        _ = join_all((first_healthy..10).map(&send)) => {}
+    }
+    started.elapsed().as_secs_f64() - 119.0
+}
+
+#[tokio::test(start_paused = true)]
+async fn throttled_senders_do_not_set_the_rate_of_the_other_senders() {
+    let always = |sender| if sender < 3 { Err(Failure::throttled("429", None)) } else { Ok(()) };
+    let delay_s = delay_of_live_senders(3, always).await;
+    assert!(delay_s < 1.0, "{delay_s} s");
+    for retry_after in [None, Some(seconds(3.0))] {
+        let allowed_at = Mutex::new(Instant::now());
+        let own_limit = |sender| {
+            let mut allowed_at = allowed_at.lock();
+            if sender == 0 && Instant::now() < *allowed_at {
+                return Err(Failure::throttled("429", retry_after));
+            }
+            if sender == 0 {
+                *allowed_at = Instant::now() + seconds(3.0);
+            }
+            Ok(())
+        };
+        let delay_s = delay_of_live_senders(1, own_limit).await;
+        assert!(delay_s < 1.0, "{retry_after:?}: {delay_s} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenth_of_random_refusals_does_not_delay_live_senders() {
+    for seed in 0..8 {
+        let receiver = Receiver::new(Kind::Flaky(0.1), false, seed);
+        let flaky = |_| if receiver.random() < 0.1 { Err(Failure::throttled("503", None)) } else { Ok(()) };
+        let delay_s = delay_of_live_senders(0, flaky).await;
+        assert!(delay_s < 3.0, "seed {seed}: {delay_s} s");
     }
 }
 

@@ -16,7 +16,7 @@ use super::slow_calls::SlowCall;
 use crate::destination::Batch;
 use crate::failure::{Failure, RETRY, Unfit};
 use crate::limit::{Attempt, Permit};
-use crate::outlet::Outlet;
+use crate::outlet::{Outlet, only_sender};
 use crate::parked::sender_of;
 
 /// After this time, no further record is started. The caller can then save its position, and free its memory.
@@ -131,7 +131,7 @@ impl<'a> Dispatch<'a> {
                 Err(failed) if failed.is_running => return Err(failed),
                 Err(failed) if failed.failure.is_overload() && !self.splits_overloads => {
                     let pause = failed.failure.pause(&mut retry);
-                    if repeats < OVERLOAD_REPEATS && self.may_repeat(lane, &failed.failure, pause) {
+                    if repeats < OVERLOAD_REPEATS && self.may_repeat(lane, &failed, pause) {
                         (repeats, not_before) = (repeats + 1, Some(Instant::now() + pause));
                     } else if self.source == Source::Waiting
                         && failed.count > 1
@@ -164,9 +164,15 @@ impl<'a> Dispatch<'a> {
         Ok(())
     }
 
-    /// Whether an overloaded batch may be repeated after this pause. A retry or a timeout has lasted long enough already.
-    fn may_repeat(&self, lane: &Lane, failure: &Failure, pause: Duration) -> bool {
+    /// Whether an overloaded batch may be repeated after this pause. A retry or a timeout has lasted long enough already. The
+    /// pauses of a sender that has its own rate limit would hold up the other lanes.
+    fn may_repeat(&self, lane: &Lane, Failed { failure, count, .. }: &Failed, pause: Duration) -> bool {
         let parking = &self.scheduler.parking;
+        let sender = only_sender(&lane.rest()[..lane.rest().len().min(*count)]);
+        if self.is_urgent && self.source != Source::Waiting && parking.progress.endpoint.limit.blames(sender)
+        {
+            return false;
+        }
         let quiet_since_ms = self.started_ms.max(parking.progress.endpoint.accepted_ms());
         (lane.finished > 0 || matches!(self.attempt, Attempt::First))
             && !matches!(failure, Failure::TimedOut(_))
