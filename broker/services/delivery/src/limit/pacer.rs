@@ -4,6 +4,8 @@
 //! There is no rate until the receiver throttles a call. The rate then starts at the number of calls that were accepted in the
 //! last second, and grows quickly until the next refusal, which sets a ceiling. The rate stays just below that ceiling for a
 //! while, and then grows ever faster. So a steady limit costs about one refusal in 100 calls, or in 20 seconds.
+//!
+//! Refusals that go on at lower rates have another cause, such as their senders or chance. The pacer then sets no rate for a while.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,6 +20,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 const IDLE: Duration = Duration::from_secs(8);
 /// If this many decreases in a row don't end the refusals, the rate is not their cause.
 const DECREASES_MAX: u32 = 8;
+/// Neither is it after this many refusals without a calm time. An outage counts as at most [`COUNTED_IN_ROW`] refusals.
+const REFUSALS_MAX: u32 = 12;
+const COUNTED_IN_ROW: i32 = 3;
+const CALM: Duration = Duration::from_secs(30);
+/// Refusals then set no rate for this time.
+const UNPACED_TIME: Duration = Duration::from_mins(10);
 
 /// A node's request for start times, with the outcomes since its previous request.
 #[derive(Default, Serialize, Deserialize)]
@@ -67,6 +75,9 @@ pub(super) struct Pacer {
     last_accepted: Instant,
     refusals_in_row: i32,
     decreases: u32,
+    /// The refusals since the last calm time, and the time of the latest of them.
+    refusals: (u32, Instant),
+    unpaced_until: Instant,
     /// The earliest start times that the receiver and the endpoint's own `rate` allow.
     next: Instant,
     next_by_setting: Instant,
@@ -85,6 +96,8 @@ impl Pacer {
             last_accepted: now,
             refusals_in_row: 0,
             decreases: 0,
+            refusals: (0, now),
+            unpaced_until: now,
             next: now,
             next_by_setting: now,
         }
@@ -100,7 +113,7 @@ impl Pacer {
         }
         while self.recent.pop_front_if(|(at, _)| *at + SECOND < now).is_some() {}
         let recent = self.recent.iter().map(|(_, count)| f64::from(*count)).sum::<f64>().max(1.0);
-        match ask.refusal {
+        match ask.refusal.filter(|_| now >= self.unpaced_until) {
             Some(refusal) => self.refused(now, refusal, ask.accepted, recent),
             None => self.grow(now, ask.accepted, recent),
         }
@@ -127,7 +140,9 @@ impl Pacer {
             None => (0..accepted).fold(rate, |rate, _| rate + (rate / 4.0).min(1.5)),
             Some((ceiling, hold_s)) => {
                 let progress = (self.accepted / 5.0).min((now - self.since).as_secs_f64()) / hold_s;
-                self.decreases = if progress > 0.8 { 0 } else { self.decreases };
+                if progress > 0.8 {
+                    (self.decreases, self.refusals.0) = (0, 0);
+                }
                 ceiling * (0.95 + 0.05 * progress.powi(4))
             }
         };
@@ -159,8 +174,15 @@ impl Pacer {
         }
         let backoff = || SECOND.mul_f64(1.5_f64.powi(self.refusals_in_row) / rate / 2.0);
         self.next = self.next.max(now + refusal.retry_after.unwrap_or_else(backoff).min(PAUSE_MAX));
+        if self.refusals_in_row < COUNTED_IN_ROW {
+            let (count, latest) = self.refusals;
+            self.refusals = (if now < latest + CALM { count + 1 } else { 1 }, now);
+        }
         self.refusals_in_row = (self.refusals_in_row + 1).min(30);
-        self.rate = (self.decreases < DECREASES_MAX).then_some(rate);
+        self.rate = Some(rate);
+        if self.decreases >= DECREASES_MAX || self.refusals.0 >= REFUSALS_MAX {
+            (self.rate, self.next, self.unpaced_until) = (None, now, now + UNPACED_TIME);
+        }
     }
 
     fn lower(&mut self, now: Instant, rate: f64, recent: f64) -> f64 {

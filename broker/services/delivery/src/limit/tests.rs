@@ -292,6 +292,20 @@ async fn a_tenth_of_random_refusals_does_not_delay_live_senders() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn refusals_that_go_on_at_lower_rates_end_the_pacing() {
+    for (share, retry_after) in [(0.1, Some(seconds(1.0))), (0.2, None), (0.2, Some(seconds(1.0)))] {
+        for seed in 0..4 {
+            let receiver = Receiver::new(Kind::Flaky(share), false, seed);
+            let refusal = || Err(Failure::throttled("503", retry_after));
+            let delay_s =
+                delay_of_live_senders(0, |_| if receiver.random() < share { refusal() } else { Ok(()) })
+                    .await;
+            assert!(delay_s < 10.0, "{share}, {retry_after:?}, seed {seed}: {delay_s} s");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_rate_of_the_setting_applies_to_all_nodes_together() {
     let (limits, _nodes) = limits(3);
     limits.iter().for_each(|limit| limit.configure(OPEN_MAX, seconds(0.1)));
