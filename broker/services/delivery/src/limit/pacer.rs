@@ -20,7 +20,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 const IDLE: Duration = Duration::from_secs(8);
 /// If this many decreases in a row don't end the refusals, the rate is not their cause.
 const DECREASES_MAX: u32 = 8;
-/// Neither is it after this many refusals without a calm time. An outage counts as at most [`COUNTED_IN_ROW`] refusals.
+/// Neither is it after this many refusals without a calm time. An outage counts as at most [`COUNTED_IN_ROW`] refusals, and the
+/// refusals of calls that were open together count as one refusal.
 const REFUSALS_MAX: u32 = 12;
 const COUNTED_IN_ROW: i32 = 3;
 const CALM: Duration = Duration::from_secs(30);
@@ -174,8 +175,8 @@ impl Pacer {
         }
         let backoff = || SECOND.mul_f64(1.5_f64.powi(self.refusals_in_row) / rate / 2.0);
         self.next = self.next.max(now + refusal.retry_after.unwrap_or_else(backoff).min(PAUSE_MAX));
-        if self.refusals_in_row < COUNTED_IN_ROW {
-            let (count, latest) = self.refusals;
+        let (count, latest) = self.refusals;
+        if self.refusals_in_row < COUNTED_IN_ROW && now >= latest + SECOND / 2 {
             self.refusals = (if now < latest + CALM { count + 1 } else { 1 }, now);
         }
         self.refusals_in_row = (self.refusals_in_row + 1).min(30);
