@@ -25,7 +25,8 @@ const DECREASES_MAX: u32 = 8;
 const REFUSALS_MAX: u32 = 12;
 const COUNTED_IN_ROW: i32 = 3;
 const CALM: Duration = Duration::from_secs(30);
-/// Refusals then set no rate for this time.
+/// If the rate is then below this number, refusals set no rate for that time. A higher rate is found again at the next refusal.
+const LOW_RATE: f64 = 20.0;
 const UNPACED_TIME: Duration = Duration::from_mins(10);
 
 /// A node's request for start times, with the outcomes since its previous request.
@@ -180,8 +181,8 @@ impl Pacer {
             self.refusals = (if now < latest + CALM { count + 1 } else { 1 }, now);
         }
         self.refusals_in_row = (self.refusals_in_row + 1).min(30);
-        self.rate = Some(rate);
-        if self.decreases >= DECREASES_MAX || self.refusals.0 >= REFUSALS_MAX {
+        self.rate = (self.decreases < DECREASES_MAX).then_some(rate);
+        if rate < LOW_RATE && (self.decreases >= DECREASES_MAX || self.refusals.0 >= REFUSALS_MAX) {
             (self.rate, self.next, self.unpaced_until) = (None, now, now + UNPACED_TIME);
         }
     }
