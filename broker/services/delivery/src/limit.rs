@@ -38,8 +38,9 @@ pub(crate) const PACE: Method<(String, Ask), Grant> =
 const PACE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a failed request, a node uses its own pacer for this long.
 const ALONE_TIME: Duration = Duration::from_secs(10);
-/// This many failures in a row are never rare.
-const FAILURES_TOLERATED: u32 = 8;
+/// Refusals set no rate up to this number of failures in a row, and below this share of the calls.
+const RARE: (u32, f64) = (7, 1.0 / 3.0);
+const RARE_WITH_RETRY_AFTER: (u32, f64) = (1, 0.1);
 /// A start time that has passed by this much while nobody waited is not used.
 const SLOT_LIFETIME: Duration = Duration::from_millis(50);
 
@@ -119,8 +120,9 @@ impl State {
             self.ask.was_one_sender = self.is_throttled;
             return;
         }
-        let is_rare = self.failures < FAILURES_TOLERATED && self.refusals.are_rare();
-        if is_retry || (!self.is_throttled && retry_after.is_none() && is_rare) {
+        let (in_row_max, share_max) = if retry_after.is_some() { RARE_WITH_RETRY_AFTER } else { RARE };
+        let is_rare = self.failures <= in_row_max && self.refusals.share() < share_max;
+        if is_retry || (!self.is_throttled && is_rare) {
             return;
         }
         self.count(now, 0.0);

@@ -53,9 +53,9 @@ impl Refusals {
         self.verdict(now, sender) == Some(Verdict::Blamed)
     }
 
-    /// Whether less than a third of the latest calls were refused.
-    pub(super) fn are_rare(&self) -> bool {
-        self.refused * 2.0 < self.accepted
+    /// The refused share of the latest calls.
+    pub(super) fn share(&self) -> f64 {
+        self.refused / (self.refused + self.accepted)
     }
 
     pub(super) fn accepted(&mut self, now: Instant, sender: Option<u64>) {

@@ -306,6 +306,17 @@ async fn refusals_that_go_on_at_lower_rates_end_the_pacing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_single_retry_after_among_many_successes_sets_no_rate() {
+    let (limits, _nodes) = limits(1);
+    drain(&limits, Receiver::new(Kind::Parallel(0.0), false, 0), 200).await;
+    for has_rate in [false, true] {
+        limits[0].admit(Attempt::First).await.finish(&Err(Failure::throttled("503", Some(seconds(1.0)))));
+        sleep(seconds(0.1)).await;
+        assert_eq!(limits[0].current().1.is_some(), has_rate);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_rate_of_the_setting_applies_to_all_nodes_together() {
     let (limits, _nodes) = limits(3);
     limits.iter().for_each(|limit| limit.configure(OPEN_MAX, seconds(0.1)));
