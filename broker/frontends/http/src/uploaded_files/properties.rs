@@ -83,7 +83,9 @@ impl Properties {
     /// The attributes of the file's object in a bucket.
     pub(super) fn attributes(&self) -> Attributes {
         let mut attributes = Attributes::new();
-        if let Some(content_type) = &self.content_type {
+        // curl and urllib send this type if none is given, and some stores then read the body as a form.
+        let is_form = |name: &&String| name.starts_with("application/x-www-form-urlencoded");
+        if let Some(content_type) = self.content_type.as_ref().filter(|name| !is_form(name)) {
             attributes.insert(Attribute::ContentType, content_type.clone().into());
             // A browser must not run a device's file as a page.
             attributes.insert(Attribute::ContentDisposition, "attachment".into());
